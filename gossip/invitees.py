@@ -26,7 +26,8 @@ was delivered.
 class InviteeRequestError(TransportError):
     """An invitee's request to the inviter's node received no response.
 
-    `fault` is `UNREACHABLE`, `OTHER_KEY`, or `TURNED_AWAY`.
+    The `fault` attribute gives the reason: the node could not be reached (`UNREACHABLE`), presented an unexpected key
+    (`OTHER_KEY`), or did not recognize the invitee's key (`TURNED_AWAY`).
     """
 
     def __init__(self, fault: ConnectionFault, detail: str) -> None:
@@ -57,12 +58,12 @@ class InviteeServer(Protocol):
         """Handle requests from one invitee until canceled, then disconnect the invitee and reject new connections.
 
         Args:
-            via: A peer to ask to accept and relay the invitee's connection. The request is repeated after each
-                reconnect.
-            task_status: Receives `False` if `via` did not agree on the first attempt, and `True` otherwise.
+            via: A peer that should relay the invitee's connection to this node. The peer is asked again whenever it
+                reconnects.
+            task_status: Receives `False` if that peer did not agree when first asked, and `True` otherwise.
 
         Raises:
-            `ConfigError`: if the key is malformed, `via` is not a peer, or this transport has no networking.
+            `ConfigError`: if the invitee's key is malformed, `via` is not a peer, or this transport has no networking.
         """
         ...
 

@@ -63,7 +63,7 @@ class MessageAdmission:
         self._newest_sequence_numbers: dict[bytes, int] = {}
 
     def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
-        """Check whether a message claims a member as author, has only the expected topic, and meets the size limits."""
+        """Check that a gossip message has a member as its stated author, only the expected topic, and a valid size."""
         return (
             len(msg.seqno) == SEQUENCE_BYTES
             and len(msg.signature) == SIGNATURE_BYTES

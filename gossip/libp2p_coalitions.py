@@ -23,9 +23,10 @@ ACCEPTED: Final = b"\x01"
 
 
 async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
-    """Read the first `count` bytes of a stream, whose writer sends nothing more until it gets a reply.
+    """Read the header of a stream, which is its first `count` bytes.
 
-    Fewer bytes are returned if the stream ends or stalls.
+    This can't read past the header, because the peer sends nothing more until it gets a reply. Fewer bytes are returned
+    if the stream ends or stalls.
     """
     data = b""
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
@@ -52,14 +53,14 @@ async def send_coalition_id(pipe: MuxedByteStream, coalition: bytes) -> None:
 
 
 class GossipHost:
-    """A wrapper that gives one coalition's GossipSub instance its own view of the shared libp2p host.
+    """A wrapper that gives one coalition's GossipSub instance its own view of the node's shared libp2p host.
 
     Each coalition has its own GossipSub instance and streams, because a shared instance would reveal every topic to
     every peer.
 
     Args:
-        is_first: Whether this coalition also handles streams without a coalition ID, which are the only kind that
-            earlier Comity releases support.
+        is_first: Whether this coalition also handles streams that don't start with a coalition ID. Earlier Comity
+            versions open only such streams.
 
     Attributes:
         handler: The handler for incoming streams while GossipSub is running.

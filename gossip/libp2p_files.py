@@ -1,7 +1,7 @@
 """The file transfer stream, which opens on demand and has a concurrency limit, an idle timeout, and flow control.
 
-File transfers share a connection with votes. The stream therefore keeps little data in flight, and closing it leaves
-the connection intact.
+File transfers use the same connection as votes. To avoid delaying votes, the stream keeps little data in flight, and
+closing the stream leaves the connection open.
 
 Spec: docs/spec/peer.md.
 """
@@ -88,7 +88,8 @@ class PacedStream(MuxedByteStream):
     async def exchange_headers(self, data: bytes, count: int) -> bytes:
         """Send the stream's opening bytes and return the peer's reply of `count` bytes.
 
-        The measured round-trip time determines the maximum receive window.
+        The exchange is also timed. If the round trip is slow, the stream uses a different limit for its flow control
+        window.
         """
         started_at = trio.current_time()
         await self.write(data)
@@ -139,7 +140,7 @@ class PacedStream(MuxedByteStream):
 class _FileStreamState:
     """The state of one file transfer stream, from the time that it is first needed until it closes.
 
-    `outcome` is valid once `done` is set.
+    Once the `done` event is set, `outcome` contains either the open stream or the error that occurred.
     """
 
     outcome: RequestStream | RequestError
@@ -151,8 +152,9 @@ class FileRequestClient:
     """The client that sends this node's file requests to one peer in one coalition.
 
     Args:
-        nursery: The nursery in which the streams run.
-        route: Returns a connection that may be used for files and the name of its relay, or raises `RequestError`.
+        nursery: The Trio nursery in which the streams run.
+        route: A function that returns `(connection, relay_name)` for a connection that may carry files. It raises
+            `RequestError` if there is none.
     """
 
     def __init__(
@@ -173,7 +175,8 @@ class FileRequestClient:
     async def request(self, payload: bytes, timeout_s: float, *, relayed: bool) -> bytes:
         """Send one file request and return the response, as described in `Transport.request_files`.
 
-        A stream on a relayed connection stays open alongside a newer direct stream.
+        Direct and relayed requests use separate streams, so opening a direct stream doesn't close an existing relayed
+        one.
         """
         with trio.move_on_after(max(0.0, timeout_s)) as idle_timeout:
             self._timeouts[idle_timeout] = timeout_s

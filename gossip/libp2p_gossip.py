@@ -1,8 +1,11 @@
 """Implements the gossip interface with libp2p's GossipSub 1.1, over the transport's existing connections.
 
-GossipSub provides a mesh that forwards messages. Its defaults are lossy or unsafe, and a bug in it must not bring down
-the node or its connections. It therefore learns about peers only from the transport, receives only messages that passed
-the checks in `gossip/libp2p_admission.py`, and is restarted if it fails.
+GossipSub forwards messages through a mesh of peers. Its defaults are lossy or unsafe, and a GossipSub bug must not
+bring down the node or the node's connections. GossipSub is therefore contained in three ways:
+
+- It learns about peers only from the transport.
+- It receives only messages that passed the checks in `gossip/libp2p_admission.py`.
+- It is restarted if it fails.
 
 Each override of libp2p's behavior documents the defect that it works around. `tests/gossip/test_gossipsub_defects.py`
 detects when a defect has been fixed upstream.
@@ -112,10 +115,10 @@ class OneTopicRouter(GossipSub):
         self._response_limiter = RateLimiter(trio.current_time, IDS_MAX)
 
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
-        """Handle a peer's GossipSub control messages for this topic, but only as many as the mesh needs.
+        """Filter and rate-limit a peer's GossipSub control messages, then pass the remainder to libp2p.
 
-        Without this filter, libp2p would store state for every topic that a peer mentions and respond to every message
-        ID.
+        Only a limited number of entries for this router's topic are kept. Without this filter, libp2p would store state
+        for every topic that a peer mentions, and respond to every message ID that a peer lists.
         """
         if not self._control_limiter.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
             return
@@ -151,7 +154,7 @@ class OneTopicRouter(GossipSub):
         await super().handle_rpc(filtered, sender_peer_id)
 
     def _filter_by_topic(self, entries: Sequence[ControlEntry]) -> list[ControlEntry]:
-        """Return a list of the first control entry for this router's topic, or an empty list if there is none.
+        """Return the first GossipSub control entry that has this router's topic, as a list of zero or one items.
 
         Only the first `CONTROL_ENTRIES_MAX` entries are searched.
         """

@@ -147,8 +147,10 @@ class BufferedSocket(TrioTCPStream):
     """A TCP stream with a read-ahead buffer.
 
     libp2p reads each encrypted message as a two-byte length and then a body in several parts. Without a buffer, each of
-    those reads would be a system call. libp2p also retries a hundred times after the end of the stream, so this class
-    raises an error on the second read instead.
+    those reads would be a system call.
+
+    At the end of the stream, libp2p would retry an empty read a hundred times. To prevent that, this class returns an
+    empty result once and raises an error on the next read.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -330,8 +332,8 @@ class MembersSwarm(Swarm):
 
     Attributes:
         members: The peers that may connect.
-        invitees: The handler for each invitee's key. An invitee's connection goes to its handler after the handshake,
-            and is not added to the swarm.
+        invitees: A connection handler for each organization that has been invited to join, by key. After the handshake,
+            an invitee's connection goes to that handler instead of being added to the swarm.
         coalitions: The number of coalitions that share the swarm.
         on_inbound: Called for every incoming connection from a member.
         count_circuit_streams: Returns how many additional streams a member may open for relayed connections.
@@ -375,9 +377,9 @@ class MembersSwarm(Swarm):
     async def _handle_inbound_connection(self, read_write_closer: ReadWriteCloser, maddr: Multiaddr) -> None:
         """Perform the handshake on an incoming connection, and wait until the connection closes.
 
-        libp2p's implementation holds on to the task and one of 250 connection slots until the swarm stops, so a node
-        would accept no more connections after the first 250. When this method returns, the listener closes the socket
-        and ignores any errors.
+        This replaces libp2p's method, which keeps running after the connection closes and so never frees its connection
+        slot. There are 250 slots, so the node would stop accepting connections after the first 250. When this method
+        returns, the listener closes the socket and ignores any errors.
         """
         del maddr
         if not isinstance(read_write_closer, TrioTCPStream):
@@ -489,9 +491,11 @@ class MembersSwarm(Swarm):
     def _trim_connections(self, peer_id: PeerId) -> None:
         """Close all but the newest direct connections to a peer, because older ones are left over from a reconnect.
 
-        libp2p's implementation exempts every connection for 20 seconds and then closes those with the fewest streams.
-        Relayed connections are not closed here, because a new direct connection must not interrupt their pending
-        requests. They have their own limits and close on their own.
+        Relayed connections are left open, so that a new direct connection doesn't interrupt their pending requests.
+        They have separate limits and close on their own.
+
+        This replaces libp2p's method, which spares each connection for its first 20 seconds and then closes the
+        connections with the fewest streams.
         """
         direct = [conn for conn in self.connections[peer_id] if not is_relayed(conn.muxed_conn)]
         for conn in direct[:-CONNECTIONS_PER_PEER_MAX]:

@@ -1,8 +1,9 @@
 """Connects an invitee to the inviter's node over libp2p, directly or through a member, and rate-limits the invitee.
 
-An invitee gets no stream multiplexer and is not added to the swarm, so it has no access to the protocols that members
-use. Its requests follow the handshake directly, one at a time. Another reason to avoid a multiplexer is that libp2p's
-yamux would buffer everything that an invitee sends.
+An invitee is an organization that has been invited to a coalition but is not yet a member. After the handshake, it
+sends requests one at a time, directly on the encrypted connection. The connection has no stream multiplexer and is not
+added to libp2p's connection manager (the swarm). This denies the invitee access to the members' protocols. It also
+avoids libp2p's yamux multiplexer, which would buffer everything that the invitee sends.
 
 Spec: docs/spec/peer.md.
 """
@@ -79,7 +80,10 @@ _log = logging.getLogger(__name__)
 
 
 class _SecuredConnection:
-    """An encrypted connection that awaits `throttle` once per message and raises `TransportError` once closed."""
+    """An encrypted connection that is rate-limited by awaiting a `throttle` callback once per message.
+
+    Reads and writes raise `TransportError` after the connection has closed.
+    """
 
     def __init__(
         self, conn: ISecureConn, throttle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
@@ -161,7 +165,10 @@ class _InviteeConnections:
 
 
 class Libp2pInviteeServer:
-    """The service that handles a host's invitees: both its own, and those that it relays to its peers."""
+    """The service that accepts connections from invitees, who have been invited to join a coalition.
+
+    It serves this node's own invitees, and relays other members' invitees to those members' nodes.
+    """
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm) -> None:
         self._swarm = swarm
@@ -210,9 +217,10 @@ class Libp2pInviteeServer:
                 del invitees[invitee_id]
 
     async def _handle_admit_stream(self, stream: INetStream) -> None:
-        """Accept and relay the invitee whose key a peer sends on `stream`, for as long as the stream stays open.
+        """Handle a peer's request to relay an invitee's connections to that peer.
 
-        A peer can replace the registration of its own invitees only.
+        The peer sends the invitee's key on the stream, and this node relays for as long as the stream stays open. If
+        the key is already registered, the request is accepted only from the peer that registered it.
         """
         inviter = stream.muxed_conn.peer_id
         async with Circuit(stream).run_until_terminated() as pipe:

@@ -174,12 +174,13 @@ async def wait_for_reset(pipe: MuxedByteStream) -> None:
 
 
 class Circuit(ReadWriteCloser):
-    """The stream between this node and a directly connected peer that carries a relayed connection (a circuit).
+    """A stream to a directly connected peer that carries one hop of a relayed connection (a circuit).
 
     Attributes:
         neighbor: The peer at the other end of the stream. If this node is an endpoint of the circuit, that peer is the
             relay.
-        conn: The connection inside the circuit, once the handshake has finished. It is always `None` on the relay.
+        conn: The end-to-end connection that runs inside the circuit, once the handshake has finished. It is always
+            `None` if this node is the relay.
     """
 
     def __init__(self, stream: INetStream) -> None:
@@ -201,11 +202,11 @@ class Circuit(ReadWriteCloser):
 
     @contextmanager
     def _cancel_on_termination(self) -> Generator[None]:
-        """Cancel the `with` block if the circuit is terminated, and terminate the circuit if the block fails.
+        """Cancel the `with` block if this relayed connection terminates, and terminate it if the block fails.
 
         Raises:
-            `RawConnError`: if the circuit has been terminated. After most other exception types, yamux would keep
-                reading.
+            `RawConnError`: if the connection has been terminated. This exception type is used because the yamux
+                multiplexer keeps reading after most others.
         """
         self._scopes.add(scope := trio.CancelScope())
         if self.is_terminated:
@@ -295,7 +296,8 @@ class Circuit(ReadWriteCloser):
     async def monitor_liveness(self, conn: INetConn, is_redundant: Callable[[], bool]) -> None:
         """Send keepalive pings, and terminate the relayed connection once it goes silent or is no longer needed.
 
-        The connection is no longer needed after `is_redundant` has returned true for `LINGER_TICKS` ticks in a row.
+        The `is_redundant` callback is polled every `TICK_S` seconds. The connection is no longer needed once the
+        callback has returned true `LINGER_TICKS` times in a row.
         """
 
         async def send_ping() -> None:
@@ -357,10 +359,11 @@ class CircuitManager:
     async def ensure_circuit(
         self, relay: PeerId, peer_id: PeerId, nursery: trio.Nursery, *, for_files: bool = False
     ) -> None:
-        """Try to open a relayed connection to a peer, unless another coalition has opened one in the meantime.
+        """Try to open a relayed connection to a peer, unless one is already open.
 
-        The connection runs in `nursery`. If `for_files` is true, an existing connection counts only if it goes through
-        `relay`.
+        A node's coalitions share their connections, so another coalition may have just opened one. Normally, an
+        existing connection through any relay will do. If `for_files` is true, it must go through the given relay. A new
+        connection runs in the given Trio nursery.
         """
         async with self._open_locks[peer_id]:
             if self.find_circuit(peer_id, relay if for_files else None) is None:
@@ -414,9 +417,10 @@ class CircuitManager:
 
     @contextmanager
     def _register_circuit(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
-        """Track a circuit for the duration of the `with` block, replacing any older circuit between the same peers.
+        """Track a relayed connection (a circuit) during the `with` block, closing any older one that it replaces.
 
-        `role` is the protocol of an incoming stream, or `None` if this node initiated the circuit.
+        Circuits are identified by their two peers and by the `role` argument. `role` is the protocol of the incoming
+        stream, or `None` if this node initiated the circuit.
         """
         if circuit.neighbor == far or not self._share_coalition(circuit.neighbor, far):
             raise TransportError("the peers have no coalition in common")

@@ -1,18 +1,19 @@
-"""Implements the transport interface on libp2p, using TCP, Noise or TLS, and yamux.
+"""Implements the transport interface on libp2p, using TCP, Noise or TLS for encryption, and yamux for multiplexing.
 
 The transport keeps every peer connected: it dials, retries with backoff, chooses relays, and detects two nodes that use
-the same key. There is one long-lived stream for each ordered pair of nodes.
+the same key. Each pair of nodes has two long-lived request streams, one in each direction.
 
 For each peer, one task maintains the stream on which this node sends requests. The task dials if there is no
 connection, opens the stream, and starts over with exponential backoff if the stream breaks. The node with the smaller
-transport key dials first and the other dials a moment later, so two nodes rarely dial each other simultaneously. If
-they do, both connections are valid.
+public key dials first and the other dials a moment later, so two nodes rarely dial each other simultaneously. If they
+do, both connections are valid.
 
-While there is no direct connection, a second task maintains a request stream on a relayed connection, or circuit (see
-`gossip/libp2p_relay.py`). The two streams are independent, so a slow dial never delays a circuit, and no request is
-lost when a dial succeeds.
+While there is no direct connection, a second task maintains a request stream through a relay (see
+`gossip/libp2p_relay.py`). The direct and relayed streams are independent. A slow dial therefore never delays the
+relayed stream, and no request is lost when a dial succeeds.
 
-A node in several coalitions has one transport for each, with its own peers and streams. The transports share one host.
+A node has one transport for each of its coalitions, each with its own peers and streams. The transports share one
+libp2p host.
 """
 
 from __future__ import annotations
@@ -127,14 +128,14 @@ _log = logging.getLogger(__name__)
 class _DuplicateKeyDetector:
     """Detects two nodes that use the same key, from the way that they repeatedly replace each other's streams.
 
-    A single node opens a new stream only after it has given up the previous stream.
+    A single node never does this, because it opens a new stream only after giving up the previous one.
     """
 
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=TAKEOVERS_MIN)
 
     def record_takeover(self) -> None:
-        """Record that a stream was closed while its connection stayed open."""
+        """Record that a stream was closed while its connection stayed open, which may indicate a duplicate key."""
         self._times.append(trio.current_time())
 
     @property
@@ -213,7 +214,10 @@ class _SharedHost:
                 self.host.set_stream_handler(COALITION_GOSSIP_PROTOCOL, self._dispatch_stream)
 
     def find_transports_with_peer(self, peer_id: PeerId) -> list[Libp2pTransport]:
-        """Return the transports that have `peer_id` as a peer. Streams without a coalition ID belong to the first."""
+        """Return the transports, one per coalition, that have the given peer.
+
+        If the peer opens a stream without a coalition ID, the first transport in this list handles it.
+        """
         return [transport for transport in self.transports if transport.get_peer_name(peer_id) is not None]
 
     def _on_inbound_connection(self, peer_id: PeerId) -> None:
@@ -221,9 +225,9 @@ class _SharedHost:
             transport.interrupt_backoff(peer_id)
 
     async def _dispatch_stream(self, stream: INetStream) -> None:
-        """Pass an incoming request or gossip stream to the transport of the coalition that it is for.
+        """Pass an incoming request stream or gossip stream to the transport for the stream's coalition.
 
-        A peer gets the same response for a coalition that it is not in as for a coalition that this node does not know.
+        If the peer is not in that coalition, it is rejected exactly as if this node didn't know the coalition.
         """
         peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
         try:
@@ -254,9 +258,10 @@ class _SharedHost:
             await pipe.reset_stream()
 
     async def _dispatch_file_stream(self, stream: INetStream) -> None:
-        """Pass an incoming file stream to its coalition's transport, or refuse it if its relay does not allow files.
+        """Pass an incoming file stream to the transport for the stream's coalition.
 
-        A peer gets the same response for a coalition that it is not in as for a coalition that this node does not know.
+        The stream is refused if it arrived through a relay that doesn't allow file transfers. If the peer is not in the
+        coalition, it is rejected exactly as if this node didn't know the coalition.
         """
         conn, pipe = stream.muxed_conn, PacedStream(stream)
         try:
@@ -518,9 +523,10 @@ class Libp2pTransport:
                 other.direct_wakeup.set()
 
     def _query_file_relay_consents(self, peer_state: _PeerState) -> None:
-        """Query potential relays on whether they agree to relay files, for `get_peers_without_file_relay`.
+        """Ask the nodes that could act as relays whether they agree to relay files, and cache their responses.
 
-        No queries are sent unless at least one peer is connected through a relay.
+        `get_peers_without_file_relay` uses the responses. Nothing is asked unless at least one peer is connected
+        through a relay.
         """
         if self._nursery is None:
             return
@@ -751,7 +757,7 @@ class Libp2pTransport:
     async def _maintain_relayed_stream(self, peer_state: _PeerState, nursery: trio.Nursery) -> None:
         """Keep a relayed request stream to a peer open whenever there is no direct stream.
 
-        Failures here are not recorded as a fault of the peer.
+        Failures to connect through a relay don't appear in the peer's reported connection problems.
         """
         failures = 0
         while True:
@@ -769,9 +775,10 @@ class Libp2pTransport:
             failures = 0 if peer_state.relay_wakeup.is_set() else failures + 1
 
     async def _obtain_circuit(self, peer_state: _PeerState, nursery: trio.Nursery) -> Circuit | None:
-        """Wait for the peer to connect through a relay, or else request a relayed connection to the peer.
+        """Return a relayed connection to a peer, or `None` if none can be established.
 
-        The most recently tried relay is tried last.
+        This first waits briefly for the peer to open the connection. It then tries the available relays, starting with
+        the one that was tried least recently.
         """
         circuits, peer_id = self._shared.circuits, peer_state.peer_id
         head_start_s = DIAL_HEAD_START_S if self._key > peer_state.peer.transport_key else 0

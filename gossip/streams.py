@@ -243,8 +243,8 @@ class ResponseStream:
     """The server side of a stream, which reads a peer's requests and writes the responses.
 
     Args:
-        wait_when_busy: If true, a request beyond `limits.in_flight` pauses reading until a response has been written,
-            instead of being refused.
+        wait_when_busy: What to do when the limit on concurrent requests (`limits.in_flight`) is reached. If true, stop
+            reading until a response has been written. If false, refuse further requests.
     """
 
     def __init__(

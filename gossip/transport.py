@@ -202,7 +202,10 @@ class Transport(Protocol):
         ...
 
     def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
-        """Return the relayed peers for which no connected node agrees to relay files, mapped to their current relay."""
+        """Return the peers that can be reached only through a relay, and for which no relay will carry files.
+
+        The result maps each such peer to its current relay.
+        """
         ...
 
     def get_connected_peers(self) -> frozenset[PeerName]:

@@ -1,11 +1,12 @@
-"""Access checks: the single gate for releasing keys, signing statements about versions, and allowing copies.
+"""Access checks, which must pass before a node hands out a key, signs anything about a version, or allows a copy.
 
-This package only reads the node's state, and never writes to it. Start with `node/access_checks/condition_table.py`,
-which lists the conditions for each use of data. `node/access_checks/authorization.py` applies them to a request, which
-is defined in `node/access_checks/request.py`. The conditions are implemented in
-`node/access_checks/version_conditions.py`, `node/access_checks/receiver_conditions.py`, and
-`node/access_checks/permit_conditions.py`. `node/access_checks/copy_status.py` turns the results into statuses and
-messages for stores and for users.
+This package only reads the node's state, and never writes to it. Its modules, in `node/access_checks/`, are:
+
+- `condition_table.py`: lists the conditions for each use of data. Start here.
+- `request.py`: defines an access request.
+- `authorization.py`: applies the conditions to a request.
+- `version_conditions.py`, `receiver_conditions.py`, and `permit_conditions.py`: implement the conditions.
+- `copy_status.py`: turns the outcome into statuses and messages for stores and for users.
 
 Spec: docs/spec/clearance.md.
 """

@@ -45,7 +45,8 @@ _CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
 class AccessGrant(Generic[U_co]):
     """Proof that specific asset versions passed the access checks for a specific use and receiver.
 
-    A grant is valid only during the worker-thread call that created it.
+    A grant is valid only within the call on the node's worker thread that created it. A later call must repeat the
+    checks.
     """
 
     def __init__(self, request: AccessRequest[U_co], token: _ConstructorToken) -> None:
@@ -80,11 +81,11 @@ class AccessDeniedError(RequestRefusedError):
 
 
 def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield the conditions that an access request fails, in the order of the table of conditions.
+    """Yield the conditions that an access request fails, in the order in which `CONDITION_TABLE` lists them.
 
     Raises:
-        `RequestRefusedError`: with the code `governance_missing` or `not_permitted`, if records needed for the check
-            have not arrived.
+        `RequestRefusedError`: with the code `governance_missing` or `not_permitted`, if the node has not yet received
+            the records that it needs for the check.
     """
     for row in condition_table.CONDITION_TABLE:
         if request.use not in row.exempt:
@@ -104,9 +105,9 @@ def authorize_access(request: AccessRequest[U]) -> AccessGrant[U]:
 
 
 def find_read_blockers(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
-    """Return the causes that prevent any step from reading an asset version, for display to users.
+    """Return the causes that prevent every step from reading an asset version, for display to users.
 
-    A record that simply has not arrived yet is not reported as a cause.
+    A record that this node has not received yet is not reported as a cause.
     """
     try:
         causes = [
@@ -132,9 +133,10 @@ def needs_new_decision(coalition_permit: CoalitionPermit) -> bool:
 
 
 def find_start_blockers(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
-    """Return the cause codes that require a new decision for an intent's unused permit before the permit expires.
+    """Return the cause codes that explain why an intent's unused permit can't be used to start work.
 
-    Missing records are not reported as a cause.
+    Only problems that require the members to vote again are included. The result is empty if the intent has no unused
+    permit. Records that this node has not received yet are not reported as a cause.
     """
     permit = find_unused_permit(core, intent)
     if permit is None:

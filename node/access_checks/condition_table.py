@@ -1,11 +1,12 @@
-"""The table of access conditions for each use of data.
+"""The table of conditions that must be met before the node allows each use of data.
 
-A condition applies to every use, unless its row exempts the use and gives a reason.
+Each row of `CONDITION_TABLE` is one condition. A condition applies to every use, unless its row exempts that use and
+gives a reason. If several conditions are unmet, a refusal reports the first. The uses are:
 
 | Use | What the node does |
 |---|---|
 | `read` | Accepts the contents of an input |
-| `check` | Accepts its own version or provides the key without a permit, for an asset check or a `look` comparison |
+| `check` | Accepts or decrypts its own version without a permit, for an asset check or an approver's comparison |
 | `copy` | Lets a store copy a version for a partner, or sends a pooled query response to its requester |
 | `own_key` | Gives one of its own steps the key to a sealed version |
 | `partner_key` | Gives a partner's step the key to a sealed version |
@@ -16,9 +17,7 @@ A condition applies to every use, unless its row exempts the use and gives a rea
 | `voucher` | Endorses a version that is passed to another coalition |
 | `rollback` | Signs that an earlier version replaces an invalidated one |
 | `start` | Lets work start, and provides the key for a sealed output |
-| `finish` | Records work that has started, or repeats its start |
-
-A refusal reports the first row whose condition is not met.
+| `finish` | Records the output of work that has started, or lets that work start again |
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Explains why a copy for a partner is blocked, and computes the status of results that need approval.
+"""Explains why a copy for a partner is blocked, and computes the status of versions that need approval.
 
-A result is an asset version that must be approved individually before a partner receives it. Its status is waiting,
-approved, copied, declined, or outdated. The status comes from the conditions in
-`node/access_checks/condition_table.py`, and stores, commands, and the web UI display it. It depends only on records, so
-it is the same after a restart.
+Some asset versions must be approved individually before a partner receives them. The code calls such a version a
+*result*. Its status is waiting, approved, copied, declined, or outdated. Stores, commands, and the web UI display this
+status.
+
+The status is derived from the conditions in `node/access_checks/condition_table.py`. Those depend only on signed
+records, so the status is the same after a restart.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ def build_copy_request(
 
 
 def _find_permanent_blocker(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
-    """Return the unmet condition that permanently prevents copying a version, or `None`. A decline takes priority."""
+    """Return the unmet condition that permanently prevents copying a version, or `None` if there is none.
+
+    If there are several, an approver's decision to decline the copy is returned in preference to the others.
+    """
     blockers = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
     return min(blockers, key=lambda condition: condition.cause.code != "copy_declined", default=None)
 
@@ -62,9 +67,10 @@ def _get_blocked_state(blocker: UnmetCondition) -> Literal["declined", "outdated
 def list_copy_blockers(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[CodedReason]:
-    """Return the causes that users must fix first before a version can be copied to a partner.
+    """Return the causes that currently block copying a version to a partner, limited to those to fix first.
 
-    If the version is permanently blocked, return only that cause, so that nobody is asked to approve the version.
+    If one cause blocks the version permanently, return only that cause, so that nobody is asked to approve the version
+    in vain.
     """
     ((_, version),) = request.versions
     if (blocker := _find_permanent_blocker(unmet)) is not None:
@@ -86,10 +92,11 @@ class CopyStatus:
     """The approval status of copying one asset version to one member, or to all members (`EVERYBODY`).
 
     Attributes:
-        missing_approvals: the approvals and consents that the copy still needs in the queried coalition.
-        causes: why the copy is not allowed, in any coalition.
+        missing_approvals: the approvals and owner consents that are still missing in the coalition for which the status
+            was requested.
+        causes: why the copy is not allowed, taking all of the node's coalitions into account.
         reason: why the version is declined or outdated.
-        last_approved: the newest version of the partition that was copied to this recipient.
+        last_approved: the newest version of the same partition that has been copied to the recipient.
     """
 
     version: VersionRecord
@@ -108,10 +115,11 @@ def iter_all_copy_statuses(core: CoalitionCore) -> Iterator[CopyStatus]:
 
 
 def iter_partition_copy_statuses(core: CoalitionCore, head: Head) -> Iterator[CopyStatus]:
-    """Yield the copy status of a partition's versions for each recipient, from the newest back to the last copied.
+    """Yield the approval status of a partition's recent versions, once for each partner that would receive them.
 
-    A version that can never be copied is `declined` or `outdated`. Otherwise, it is `waiting` while any condition for
-    the copy is unmet, and `approved` once all are met.
+    For each recipient, this covers the last version that was copied to that recipient and all newer versions. A version
+    that can never be copied is `declined` or `outdated`. Any other uncopied version is `waiting` until every condition
+    for the copy is met, and is then `approved`.
     """
     last_by_recipient: dict[str, VersionRecord | None] = {}
     for version in islice(iter_versions_from_head(core, head), PENDING_VERSIONS_MAX):
@@ -185,9 +193,10 @@ def _build_uncopied_status(
 
 
 def build_view_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
-    """Build the access request for an approver to view the rows of a version that was held for approval.
+    """Build the access request that lets an approver view the rows of a version that was held for approval.
 
-    If the version has several recipients, prefer a recipient that may still receive it.
+    The request names one recipient of the version. If there are several, a recipient that may still receive the version
+    is preferred.
 
     Raises:
         `RequestRefusedError`: with the code `not_found`, if the version belongs to another organization or was never

@@ -35,9 +35,9 @@ def check_permit_not_expired(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_work_may_continue(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each expired permit in the request, with an exception for work in progress.
+    """Yield an unmet condition for each expired permit in an access request, unless its work is in progress.
 
-    If work has started under a permit and has no result yet, it may continue until the intent expires.
+    Work that has started under a permit, but hasn't finished, may continue until the intent expires.
     """
     for coalition_permit in request.permits:
         expires = (
@@ -73,9 +73,10 @@ def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterat
 
 
 def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a permit's votes don't support it, or if records that it relies on are missing.
+    """Yield an unmet condition if a permit's votes don't justify it, or if a record that it relies on is missing.
 
-    All of those records must be present, because the requesting partner could otherwise omit one that was revoked.
+    Every such record must be present. Otherwise, a partner could get access by leaving out a record that has been
+    revoked.
     """
     for core, intent, permit in request.permits:
         record_set = core.record_set
@@ -92,9 +93,10 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a later record, such as a revocation, invalidates a permit in the request.
+    """Yield an unmet condition for each permit that has been invalidated by a later record, such as a revocation.
 
-    The record may concern the permit itself, its inputs, its approvals, its credentials, or their delegations.
+    The later record may apply to the permit itself or to something that the permit relies on: an input, an approval, a
+    credential, or a credential's delegation chain.
     """
     for core, intent, permit in request.permits:
         if is_permit_invalidated(core.record_set, intent, permit):
@@ -125,9 +127,10 @@ def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterato
 
 
 def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each export or external effect that must wait until a restore is confirmed.
+    """Yield an unmet condition for each export that is paused because the node was restored from a backup.
 
-    This applies only to permits from a single-member coalition, whose rules the restore may have reverted.
+    The restore may have reverted the rules, so exports are paused until the operator confirms the restore. So are steps
+    with an external effect, such as sending a message. This applies only to permits from a single-member coalition.
     """
     if request.core.restore_state.find_unconfirmed_restore() is None:
         return
@@ -150,9 +153,12 @@ def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> 
 
 
 def check_permit_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each permit that requires a row filter list that may be stale.
+    """Yield an unmet condition for each permit that requires a filter list that may be stale.
 
-    A filter list may be stale if it predates an unconfirmed restore or a period of audit mode.
+    A filter list may be stale if either of these happened after its latest version was written:
+
+    - The node was restored from a backup, and the operator has not confirmed the restore.
+    - The list was in audit mode, in which changes are not recorded.
     """
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)

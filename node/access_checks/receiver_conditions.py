@@ -50,10 +50,10 @@ from comity.protocol.pooling.records import is_site_response_asset
 
 
 def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition unless exactly one of a version's coalitions has both its writer and the receiver.
+    """Yield an unmet condition unless a version's writer and receiver have exactly one coalition in common.
 
-    Having several such coalitions is refused, just like having none. The check also fails if any of the version's
-    coalitions has removed the writer, and the writer has not yet left it.
+    Only the coalitions that have a record of the version count. The check also fails if one of those coalitions has
+    removed the writer as a member, until the writer runs `comity coalition leave`.
     """
     for core, version in request.versions:
         asset, shared = version.body.asset, list_shareable_records(core, version, request.receiver)
@@ -93,9 +93,10 @@ def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
 
 
 def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if the node was restored from a backup and the restore is not confirmed yet.
+    """Yield an unmet condition if the node was restored from a backup and the operator hasn't confirmed the restore.
 
-    Only this node knew whether an asset had stopped being shared, so the restore may have reinstated a share.
+    The operator may have stopped sharing an asset after the backup was taken. No other node can restore that fact, so
+    the asset would be shared again by mistake.
     """
     if request.core.restore_state.find_unconfirmed_restore() is not None:
         yield UnmetCondition.from_refusal(
@@ -119,9 +120,10 @@ def _iter_unmet_release_conditions(
 def _get_coalition_name_for_hint(
     request: AccessRequest[AccessKind], core: CoalitionCore, version: VersionRecord
 ) -> str:
-    """Return the coalition name to include in a suggested command.
+    """Return the coalition name to put in a command that an error message suggests, or `""` if none is needed.
 
-    Return an empty string if only the receiver's coalition has release rules, which makes the name unnecessary.
+    The name is needed only if a coalition that the receiver is not in also has release rules and a record of the
+    version.
     """
     shared = [holder for holder, _ in list_shareable_records(core, version, request.receiver)]
     others = (holder for holder, _ in list_records_across_coalitions(core, version) if holder not in shared)
@@ -136,7 +138,10 @@ def check_release_covers_version(request: AccessRequest[AccessKind]) -> Iterator
 
 
 def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each missing approval of the kind that covers all versions of an asset."""
+    """Yield an unmet condition for each missing asset-level approval.
+
+    An asset-level approval covers all versions of an asset. Approvals of individual versions are checked separately.
+    """
 
     def select_asset_approvals(unmet_needs: ReleaseNeeds) -> ReleaseNeeds:
         return ReleaseNeeds(
@@ -150,9 +155,10 @@ def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[Unme
 
 
 def check_owner_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each other owner whose consent to a copy is required but missing.
+    """Yield an unmet condition for each other owner of a version that must consent to a copy but has not.
 
-    Consent is required if a policy has release rules, or if an owner's share excludes the receiver.
+    An owner's consent is required if a policy has release rules, or if the owner shared its data with a list of
+    recipients that excludes the receiver.
     """
     yield from _iter_unmet_release_conditions(
         request, lambda unmet_needs: ReleaseNeeds(owners=unmet_needs.owners)
@@ -190,8 +196,11 @@ def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterato
 def check_query_response_receiver(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition if a site's response to a pooled query may not be sent to the receiver.
 
-    The receiver must be the member that submitted the query, the query and its offer must still be valid, and no rule
-    or filter list may have changed.
+    All of the following must be true:
+
+    - The receiver is the member that submitted the query.
+    - The query is still valid, and so is the site's offer of the table.
+    - No rule or filter list has changed since the response was permitted.
     """
     for core, response in request.versions:
         if not is_site_response_asset(response.body.asset):
@@ -232,10 +241,10 @@ def check_result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each valid decline of a result (a version that needs its own approval).
+    """Yield an unmet condition for each approver who declined to release a requested version.
 
-    A decline counts only if it comes from a person in the writer's organization, in an authority class that approves
-    individual versions. A decline never expires.
+    This applies to versions that must be approved individually. A decline counts only if the person belongs to the
+    writer's organization and has an authority class that approves individual versions. A decline never expires.
     """
     if not request.results:
         return
@@ -253,10 +262,13 @@ def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[Un
 
 
 def check_result_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a result (a version that needs its own approval) has become outdated.
+    """Yield an unmet condition for each version that needs individual approval and has become outdated.
 
-    A result is outdated by changes that its approver could not have known about: changes to rules, filter lists, or
-    inputs, a newer copy, or a restore.
+    A version becomes outdated after an event that its approver could not have taken into account:
+
+    - A rule, a filter list, or one of the version's inputs changed.
+    - A newer version was copied to the receiver.
+    - The node was restored from a backup.
     """
     for core, result in request.results:
         reason = explain_superseded_result(core, result, request.receiver) or explain_outdated_result(
@@ -267,9 +279,9 @@ def check_result_is_current(request: AccessRequest[AccessKind]) -> Iterator[Unme
 
 
 def check_result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition unless each result (a version that needs its own approval) was copied to the receiver.
+    """Yield an unmet condition for each version that needs individual approval but wasn't copied to the receiver.
 
-    The approvals must have been valid at the time of the copy, and must not have been withdrawn since.
+    A copy counts only if the version's approvals were valid when it was made, and have not been withdrawn since.
     """
     for core, result in request.results:
         if not _list_copy_times(core, result, request.receiver):

@@ -66,9 +66,10 @@ class UnmetCondition:
     """A condition that an access request fails.
 
     Attributes:
-        core: the coalition whose records cause the failure, or `None` if the cause lies with the node.
+        core: the coalition whose records cause the failure, or `None` if the failure is due to the state of the node
+            itself.
         asset: the asset of the affected version, if the condition is about a version.
-        remedy: how to resolve the failure. It is filled in from the table of conditions.
+        remedy: the kind of action that resolves the failure, copied from the condition's row in `CONDITION_TABLE`.
     """
 
     cause: CodedReason
@@ -124,7 +125,10 @@ class AccessRequest(Generic[U_co]):
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
-        """The problems, such as invalidations, reported against the requested versions, each with its record."""
+        """The problems, such as invalidations, reported against the requested versions.
+
+        Each problem is paired with the record of the version that it affects.
+        """
         return [(record, finding) for record in self.records for finding in list_adverse_findings(*record)]
 
     @cached_property

@@ -1,6 +1,7 @@
-"""Checks that the node may sign, and that an asset version is usable.
+"""Checks that the node is allowed to sign, and that an asset version is usable.
 
-The checks on a version cover its lineage, invalidation, newer rules, restores, and encryption.
+The checks on a version cover its lineage, whether it was invalidated, whether the rules have become stricter, whether
+the node was restored from a backup, and whether it must be encrypted.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ def check_coalitions_available(request: AccessRequest[AccessKind]) -> Iterator[U
 
 
 def check_lineage_is_valid(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each version that was not committed under a permit that an outsider can verify."""
+    """Yield an unmet condition for each version that is not backed by a valid permit.
+
+    The permit must be one that an outside auditor could verify.
+    """
     for (core, version), finding in iter_permit_problems(request.versions):
         yield UnmetCondition(convert_cause_to_reason(finding.cause), core, version.body.asset)
 
@@ -73,9 +77,10 @@ def check_no_failed_asset_checks(request: AccessRequest[AccessKind]) -> Iterator
 
 
 def check_current_rules_not_stricter(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each version that the current policies or owners' rules would restrict further.
+    """Yield an unmet condition for each version that today's rules would restrict more than its permit did.
 
-    This is the case if they would drop, replace, or filter more of the version's data, or refuse it entirely.
+    The rules include both the coalition's policies and the owners' own rules. They are stricter if they would refuse
+    the version, or would drop, replace, or filter more of its data.
     """
     for core, version in request.records:
         if reason := explain_stricter_rules(core, version):
@@ -85,7 +90,7 @@ def check_current_rules_not_stricter(request: AccessRequest[AccessKind]) -> Iter
 def check_no_coalition_skipped(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition for each coalition that governs a version's asset but never decided on the version.
 
-    The condition is met if that coalition would have no reason to block the version.
+    A coalition is ignored if it would have had no reason to block or restrict the version.
     """
     for core, version in request.versions:
         deciding = {holder.coalition for holder, _ in list_records_across_coalitions(core, version)}
@@ -97,11 +102,15 @@ def check_no_coalition_skipped(request: AccessRequest[AccessKind]) -> Iterator[U
 
 
 def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
-    """Explain why a version needs a decision from the coalition `other`, which has no record of the version.
+    """Explain why a version needs a decision from a coalition (`other`) that has no record of the version.
 
-    A decision is needed only if `other` governs the asset, and one of the following is true: a restore may have lost
-    its record of the version, it has release rules, its rules would refuse, drop, mask, or filter anything, or the
-    version's intent is missing. Return an empty string if no decision is needed.
+    Returns an empty string if no decision is needed. One is needed only if that coalition governs the asset, and at
+    least one of these is true:
+
+    - The coalition's record of the version may have been lost when the node was restored from a backup.
+    - The coalition has release rules.
+    - The coalition's rules would refuse the version, or drop, mask, or filter any of its data.
+    - The version's intent is missing.
     """
     if not is_asset_governed(other, version.body.asset):
         return ""
@@ -122,9 +131,12 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each version whose rows were filtered with a list that may be stale.
+    """Yield an unmet condition for each version whose rows were filtered with a filter list that may be stale.
 
-    A filter list may be stale if it predates an unconfirmed restore or a period of audit mode.
+    A filter list may be stale if either of these happened after its latest version was written:
+
+    - The node was restored from a backup, and the operator has not confirmed the restore.
+    - The list was in audit mode, in which changes are not recorded.
     """
     for core, version in request.versions:
         try:
@@ -138,9 +150,10 @@ def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> It
 
 
 def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each version governed by a single-member coalition while a restore is unconfirmed.
+    """Yield an unmet condition for each version that is blocked until a restore from a backup is confirmed.
 
-    A coalition with several members is not affected, because the partners still have its rules.
+    This applies to versions in a single-member coalition, whose latest rules and invalidations may have been lost in
+    the restore. A coalition with several members is not affected, because the partners still have its rules.
     """
     if request.core.restore_state.find_unconfirmed_restore() is None:
         return

@@ -1,6 +1,6 @@
-"""Queues and throttles agents' calls to the worker thread, which is also the thread that votes.
+"""Queues and throttles AI agents' calls to the node's worker thread, which is also the thread that votes.
 
-It also ensures that only one call at a time waits for each agent request.
+The module also ensures that at most one call at a time waits for the outcome of a given agent request.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ class AgentCallQueue:
 
     @asynccontextmanager
     async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
-        """Wait for this agent's turn to use the worker thread, and keep the turn for the duration of the block.
+        """Wait for an agent's turn to use the node's worker thread, and keep the turn during the `with` block.
 
-        Because agents queue here, a vote waits for at most one agent call. Unless `is_counted` is true (the call counts
-        toward the agent's request limit), the agent's share of the thread's time is also throttled.
+        Because agents take turns, a vote never waits behind more than one agent call. Pass `is_counted=True` if the
+        call counts toward the agent's request limit. Other calls are throttled instead, by limiting the agent's share
+        of the thread's time.
         """
         if is_counted:
             async with self._thread_lock:
@@ -56,9 +57,10 @@ class AgentCallQueue:
 
     @asynccontextmanager
     async def register_sole_waiter(self, request: str) -> AsyncGenerator[None]:
-        """Make the current call the only one that waits for the agent request `request`, for the duration of the block.
+        """Make the current call the only one that waits for a given agent request, during the `with` block.
 
-        This cancels any earlier waiting call, and a later call will cancel this block.
+        Any earlier call that is waiting for the same request is canceled. A later call cancels this block in the same
+        way.
         """
         while (earlier := self._waiters.get(request)) is not None:
             earlier[0].cancel()

@@ -86,7 +86,8 @@ class Agent:
     def count_remaining_requests(self) -> int | None:
         """Return how many more requests the agent may make today, or `None` if there is no limit.
 
-        An agent's requests also count toward the limits of everyone above it in the delegation chain.
+        The agent's requests also count toward the limit of everyone who delegated its credential, directly or
+        indirectly. The smallest remaining allowance applies.
         """
         today, requests = get_start_of_day(self.core), get_agent_requests(self.core)
         limited_links = (link for link in self.list_credential_chain() if link.requests_max)

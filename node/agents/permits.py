@@ -81,7 +81,11 @@ class PermittedCall:
         raise AssertionError("unreachable code: nothing cancels this scope")
 
     def _get_filter_list_versions(self, tables: list[QueryTable], asset: str) -> object:
-        """Return the latest versions of the filter lists that can apply to an extract of `tables` or to `asset`."""
+        """Return the latest version of each filter list that may apply to an agent's call.
+
+        This covers the extracts of the tables that the call reads (`tables`) and, if the call writes one, its output
+        asset (`asset`).
+        """
         step = catalogue.build_base_step(self.request, [], None)
         steps = [catalogue.build_extract_step(step, tables, self.agent.first_credential.member)]
         steps += [catalogue.build_result_step(step, asset, None)] if asset else []
@@ -91,7 +95,7 @@ class PermittedCall:
         ]
 
     def _matches_existing_intent(self, step: StepRequest, intent: str) -> bool:
-        """Check whether submitting `step` now would produce the same intent as `intent`.
+        """Check whether submitting a step now would produce the same intent as one that was submitted earlier.
 
         The inputs, filter lists, execution mode, and coalitions must all be the same.
         """
@@ -110,9 +114,10 @@ class PermittedCall:
         return bool(parts) and submitted_keys == {part.core: part.chosen.draft.dedup for part in parts}
 
     async def _require_unchanged_decision(self, permitted: PermittedStep, *, may_have_waited: bool) -> None:
-        """Check that a decision still permits the same outputs as before.
+        """Check that an earlier decision still permits the same outputs.
 
-        If `may_have_waited` is true, also check that the decision's inputs are still the latest versions.
+        If the caller has had to wait, for example for an approval, it passes `may_have_waited=True`. The step's inputs
+        must then also still be the latest versions.
 
         Raises:
             `StaleDecisionError`: if either check fails.
@@ -132,9 +137,10 @@ class PermittedCall:
     async def _obtain_extract_decision(
         self, tables: list[QueryTable], context: StepMeasurement | None, deadline: float | None
     ) -> tuple[PermittedStep, list[QueryTable]]:
-        """Get a decision on an extract that includes `tables`, reusing an earlier permit if possible.
+        """Get a decision on an extract that includes the given tables, reusing an earlier permit if possible.
 
-        Return the decision and all of the extract's tables, which for a reused permit may be more than were requested.
+        Returns the decision and the list of tables in the extract. If a permit is reused, that list may include tables
+        that weren't requested.
         """
         request, member = self.request, self.agent.first_credential.member
         if not tables:
@@ -158,11 +164,16 @@ class PermittedCall:
         return PermittedStep(step, await self._submit_and_await_votes(step, deadline)), tables
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
-        """Return the earlier requests whose extracts contain this request's table versions, smallest extract first.
+        """Return the agent's earlier requests whose permits this request might reuse, smallest extract first.
 
-        An earlier request must have the same credential and purpose, and also the same SQL statement if either
-        statement has reviews. Larger extracts that have failed are skipped. Requests that used other versions of these
-        tables are added to `outdated`.
+        An earlier request qualifies if all of these are true:
+
+        - Its extract contains every table version that this request reads.
+        - It has the same credential and purpose.
+        - It has the same SQL, or neither request's SQL has been reviewed.
+        - If its extract has more tables than this request needs, the extract didn't fail.
+
+        As a side effect, requests that read other versions of the same tables are added to `self.outdated`.
         """
         request, now = self.request, self.service.core.clock.now()
         candidates = [
@@ -193,9 +204,9 @@ class PermittedCall:
         return sorted(covering, key=lambda candidate: len(candidate.versions))
 
     def _has_code_statements(self, request: AgentRequest) -> bool:
-        """Check whether anyone has signed a request's SQL statement as its reviewer or author.
+        """Check whether anyone has signed a request's SQL as its reviewer or author.
 
-        If so, the request's permit cannot be reused for a different statement.
+        If so, the request's permit cannot be reused for different SQL.
         """
         source = compute_sql_source_digest(request.statement) if request.statement is not None else b""
         return any(core.record_set.list_by_subject(source) for core in self.service.core.coalitions)
@@ -203,7 +214,10 @@ class PermittedCall:
     def _find_reusable_decision(
         self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
     ) -> tuple[PermittedStep, list[QueryTable]] | None:
-        """Return an earlier request's decision and tables, or `None` if a new request for those tables would differ."""
+        """Return the decision on an earlier request and the tables in its extract, if the decision can be reused.
+
+        Returns `None` if submitting that request again now would produce a different intent.
+        """
         tables_by_asset, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # After a restore, the node refuses to continue intents from before the restore.
         with suppress(RequestRefusedError):
@@ -230,9 +244,9 @@ class PermittedCall:
         return await self._await_votes(await self._call_on_worker_thread(submit_and_save_request), deadline)
 
     async def _await_votes(self, response: StepResponse, deadline: float | None) -> StepResponse:
-        """Wait for the members to vote on a step's intent, and return the updated response.
+        """Wait for the members to vote on a step's intent, and return the step's updated status.
 
-        If `deadline` is given, also wait until then for outstanding requirements, such as approvals.
+        If `deadline` is given, keep waiting until that time for unmet requirements, such as approvals.
         """
         if not response.intent:
             return response

@@ -1,7 +1,7 @@
-"""Shows an approver the rows of a pending result (`comity release show`), and reads files of pooled aggregates.
+"""Reads rows for an approver to review (`comity release show`), and reads the aggregates of pooled queries.
 
-The node checks the approver's request, a runner process reads the rows, and the request is recorded. The rows only pass
-through the node's memory.
+To show a version that is awaiting approval, the node checks the approver's request, has a subprocess read the rows, and
+records the request. The node passes the rows on without saving them.
 
 Spec: docs/spec/policy.md section 8.3.
 """
@@ -83,7 +83,7 @@ SETUP_HINT: Final = (
 async def preview_result(
     service: CoalitionService, runners: RunnerManager, preview_request: ResultPreviewRequest
 ) -> list[ResultPreviewSection]:
-    """Return a preview of a result's rows for the approver who signed the request.
+    """Return a preview of the rows of a version that needs approval, for the approver who signed the request.
 
     The request is recorded on disk before any rows are returned.
 
@@ -149,9 +149,10 @@ async def _build_table_preview(
 def _build_site_response_preview(
     core: CoalitionCore, home: NodeDirectory, record: SignedRecord, now: int
 ) -> list[ResultPreviewSection]:
-    """Return a preview of all aggregates in a site's response to a pooled query, or an empty list for other results.
+    """Show an approver all aggregates in this site's response to a pooled query.
 
-    No runner process is needed, because the node stores the response file itself.
+    Returns an empty list if the requested version is not such a response. Unlike a table preview, this needs no
+    subprocess, because the node stores the response file itself.
     """
     grant = _authorize_preview(core, record, now)
     if not is_site_response_asset(grant.request.versions[0][1].body.asset):
@@ -186,9 +187,11 @@ def _build_site_response_preview(
 def read_aggregate_table(
     grant: AccessGrant[Literal["look", "check"]], home: NodeDirectory, key_release: ShareRelease
 ) -> DisplayTable:
-    """Read the aggregates in this organization's response to a pooled query, or in a result that it pooled.
+    """Read the stored aggregates of a pooled query, as a table for display.
 
-    If the file is sealed, the use of its key is recorded as `key_release`.
+    The aggregates are either this organization's response as a site, or the combined result of a query that this
+    organization sent. If the file is sealed, the node records that it used the decryption key, with `key_release` as
+    the template for that record.
 
     Raises:
         `RequestRefusedError`: with the code `data_unreadable` if the file is missing or corrupt.

@@ -102,13 +102,13 @@ class _Runner:
 
 
 class RunnerManager:
-    """The manager of the subprocesses (runners) that execute agent queries, result previews, and pooled queries.
+    """The manager of the subprocesses (runners) that execute agent queries, pooled queries, and approvers' previews.
 
-    Runners are keyed by credential ID and ordered from least to most recently used. All result previews share one
-    runner.
+    Runners are keyed by credential ID, and ordered from least to most recently used. One shared runner serves all
+    approvers who preview a version's rows.
 
     Attributes:
-        has_data: Whether the settings specify a location with results that approvers can preview.
+        has_data: Whether the node's settings specify a location from which those rows can be read.
     """
 
     def __init__(self, home: NodeDirectory, config: Config) -> None:
@@ -129,7 +129,7 @@ class RunnerManager:
                 runner.program.kill() if runner.lock.locked() else runner.close()
 
     async def run_job(self, credential: str, job: Job) -> JobResult:
-        """Run a job on the credential's runner process, after any jobs that are already queued, and return the result.
+        """Run a job in the subprocess that belongs to a credential, after any queued jobs, and return the result.
 
         If the job materialized a version, the result is returned even if the caller was canceled.
 

@@ -1,6 +1,7 @@
-"""Resolves the table names in an agent's SQL, rejects unusable tables, and builds the steps for `query` and `make`.
+"""Resolves the table names in an AI agent's SQL, rejects unusable tables, and builds the steps to run the SQL.
 
-Call these functions on the worker thread.
+The steps are for the agent's `query` tool, which returns rows, and its `make` tool, which materializes an asset. Call
+these functions on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class QueryTable:
     versions: dict[str, InputVersion]
 
     def list_records(self) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-        """Return one materialization record for each partition, paired with the coalition core that stores it."""
+        """Return one materialization record for each partition, paired with the coalition that has the record."""
         return [next(iter(version.records.items())) for version in self.versions.values()]
 
     def get_latest_record(self) -> tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]:
@@ -128,10 +129,11 @@ class QueryTable:
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
-        """Build the request with which the query runner looks up this table's column types.
+        """Build the request that asks the query subprocess for this table's column types.
 
-        Columns whose values an obligation replaces are omitted, because their types change. Return `None` if the
-        version is too large or an obligation replaces a whole class of columns.
+        If an obligation such as masking replaces a column's values, the column is omitted, because its type changes.
+        Returns `None` if the table's latest version is too large, or if an obligation replaces a whole class of
+        columns.
         """
         version = self.get_latest_record()[1]
         replacement_options = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
@@ -288,8 +290,8 @@ def format_sql_table_name(core: CoalitionCore, asset: str) -> str:
 def build_salted_statement(home: NodeDirectory, text: str) -> SqlStatement:
     """Return a SQL statement together with the salt that is used to hash it.
 
-    The salt is derived from the text and a secret, so a review of the statement also applies to later requests with the
-    same text.
+    The salt is derived from the SQL text and a secret, so the same text always has the same hash. A code review of the
+    statement therefore also applies to later requests with the same text.
     """
     ensure_data_secret(home)
     return SqlStatement(hmac.digest(derive_data_key(home, "statement"), text.encode(), "sha256"), text)
@@ -298,7 +300,10 @@ def build_salted_statement(home: NodeDirectory, text: str) -> SqlStatement:
 def build_base_step(
     request: AgentRequest, tables: Sequence[QueryTable], context: StepMeasurement | None
 ) -> StepRequest:
-    """Build a step for an agent's request that reads `tables` and has no outputs yet. Its code is the SQL statement."""
+    """Build the step that represents an agent's request, with `tables` as its inputs and no outputs yet.
+
+    The request's SQL statement serves as the step's code.
+    """
     files = build_sql_file_list(request.statement) if request.statement is not None else {}
     return StepRequest(
         orchestrator=ORCHESTRATOR,
@@ -323,11 +328,11 @@ def _replace_step_outputs(step: StepRequest, outputs: list[OutputSpec]) -> StepR
 
 
 def build_extract_step(step: StepRequest, tables: Sequence[QueryTable], member: str) -> StepRequest:
-    """Return a copy of `step` whose outputs are the extracts of `tables`.
+    """Return a copy of `step` that has one output for each table in `tables`: that table's extract.
 
-    Each extract lists all of the tables as inputs, so that rules can see which data is combined. Tables from other
-    coalitions are excluded from that list, because those coalitions would otherwise vote on the extract and learn its
-    name.
+    Each extract lists all of the tables as its inputs, so that rules can see which data is being combined. The
+    exception is a table from a coalition that the extracted table isn't in. Listing it would make that coalition vote
+    on the extract and learn the extract's name.
     """
     cores = {table.asset: table.get_coalition_cores() for table in tables}
     outputs = [
@@ -347,7 +352,8 @@ def build_result_step(
 ) -> StepRequest:
     """Return a copy of `step` that materializes a query's result as `asset`.
 
-    `notes` lists each result column with its source columns, or is `None` if they are unknown.
+    The `notes` argument lists each result column and the input columns that it is derived from. It is `None` if the
+    result's columns are unknown.
     """
     columns = [note.name for note in notes] if notes is not None else None
     output = OutputSpec(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))

@@ -116,7 +116,10 @@ def _find_who_can_resolve(agent: Agent, need: CodedReason, assets: Sequence[str]
 
 
 def build_agent_table(agent: Agent, table: QueryTable, response: ExplainResponse, extract: str) -> AgentTable:
-    """Describe a table for an agent, listing the columns that it can get now or once the requirements are met."""
+    """Describe a table for an agent, listing the columns that the agent may read.
+
+    The list includes columns that will become readable once a requirement, such as an approval, is met.
+    """
     outputs = (
         *response.outputs,
         *(output for resolved_outputs in response.lifted for output in resolved_outputs),
@@ -148,7 +151,9 @@ def with_column_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable
 
 
 def find_latest_accessible_version(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
-    """Return the coalition core and ID of an asset's latest version, if the agent may read or write the asset there.
+    """Return the coalition and record ID of an asset's latest version, if the agent has access to it.
+
+    The agent must be allowed to read or write the asset in a coalition that has a record of that version.
 
     Raises:
         `RequestRefusedError`: with the code `table_unknown` if there is no such version or the agent has no access.
@@ -243,7 +248,11 @@ def _can_access_version(agent: Agent, asset: str, version: str) -> bool:
 def build_result_response(
     agent: Agent, job_result: JobResult, tables: Sequence[QueryTable], asset: str
 ) -> QueryToolResponse:
-    """Build the tool response for a query over `tables` or, if `asset` is given, for a `make` call that wrote it."""
+    """Build the response to an agent's `query` or `make` call from the outcome of running its SQL.
+
+    `tables` are the tables that the SQL read. `asset` is the asset that a `make` call wrote, and is empty for a `query`
+    call.
+    """
     rows = [[Cell(**value) if isinstance(value, dict) else value for value in row] for row in job_result.rows]  # pyright: ignore[reportUnknownArgumentType]
     notes = [f"The result is truncated: {job_result.cut}."] if job_result.cut else []
     if job_result.bytes_exceeded == BYTES_DEFAULT:

@@ -64,9 +64,11 @@ class Caller:
 
 
 class AccessControlMiddleware:
-    """ASGI middleware that passes each authenticated request to the application with its role, or sends an error.
+    """ASGI middleware that rejects unauthenticated requests, and passes on the others along with the caller's role.
 
-    `tokens` maps each role to its token. `count` is called with the caller's name and HTTP status of every request.
+    Args:
+        tokens: The token for each role.
+        count: A callback that receives the caller's name and the HTTP status of every request.
     """
 
     def __init__(

@@ -159,9 +159,10 @@ class _ToolCall(PermittedCall):
             raise
 
     async def run_and_save_outcome(self, tool: Callable[[], Any]) -> ToolResponse:
-        """Run a tool and store the request's outcome.
+        """Run an agent's tool call and store its outcome.
 
-        The agent's credential must be active before the tool runs, and also afterward unless a version was recorded.
+        The agent's credential must be active before the tool runs. It is checked again afterward, unless the tool has
+        already recorded a new asset version.
         """
         request = self.request
         request.detail = ""
@@ -263,10 +264,11 @@ class _ToolCall(PermittedCall):
         )
 
     def _build_catalog_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
-        """Build a table's entry for the `assets` tool, and the request to look up its column types.
+        """Build one table's entry in the list that an agent's `assets` tool returns.
 
-        There is no entry if access to the table would be refused. Column types are looked up only if access would be
-        permitted.
+        Returns two lists of at most one item each: the entry, and a request to look up the table's column types. The
+        entry is omitted if the agent would be refused access to the table. The request is included only if access would
+        be permitted right away.
         """
         try:
             table = catalogue.require_queryable_table(self.agent, asset)
@@ -495,9 +497,10 @@ class _ToolCall(PermittedCall):
     async def _execute_with_retries(
         self, tool_arguments: forms.QueryArguments | forms.MakeArguments, deadline: float | None
     ) -> ToolResponse:
-        """Run a `query` or `make` call as far as it is permitted, starting over if a decision or filter list changes.
+        """Run an agent's `query` or `make` call, starting over if a decision or filter list changes during the call.
 
-        If the call is deferred, wait until `deadline` for it to be permitted.
+        The call stops at the first step that is not permitted. If a step is deferred, wait until `deadline` for it to
+        be permitted.
         """
         asset = ""
         if isinstance(tool_arguments, forms.MakeArguments):
@@ -524,11 +527,13 @@ class _ToolCall(PermittedCall):
     async def _execute_statement(
         self, tool_arguments: forms.QueryArguments | forms.MakeArguments, asset: str, deadline: float | None
     ) -> ToolResponse:
-        """Get a permit for the extract and run the SQL statement. For `make`, also get a permit to write the result.
+        """Get a permit for an extract of the agent's tables, and run the agent's SQL against the extract.
+
+        For the `make` tool, which saves the result as an asset, also get a permit to write the result.
 
         Raises:
-            `StaleDecisionError`: if a filter list or a decision changed in the meantime, so that
-                `_execute_with_retries` tries again.
+            `StaleDecisionError`: if a filter list or a decision changed during the call. `_execute_with_retries`
+                catches this error and tries again.
         """
         request = self.request
         parsed, names, tables = await self._parse_and_find_tables(tool_arguments.sql)

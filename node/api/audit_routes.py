@@ -1,7 +1,7 @@
-"""The API routes through which `comity audit` has the node request votes, records, and cosignatures from members.
+"""The API routes that `comity audit` uses to get votes, records, and cosignatures from other members.
 
-The command reads the store directly. It uses the votes that another member has cast to find intents that are missing
-from the store (docs/spec/peer.md section 3).
+`comity audit` reads the node's store directly, and needs these routes only to reach other nodes. It fetches another
+member's votes in order to find intents that are missing from the store (docs/spec/peer.md section 3).
 """
 
 from __future__ import annotations
@@ -102,9 +102,10 @@ def _find_missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes,
 async def _find_missing_intents(
     service: CoalitionService, member: str, vote_range: HistoryCursor
 ) -> VoteComparisonResponse:
-    """Request a page of a member's votes, and report the intents in it that this node lacks. Nothing is stored.
+    """Request one page of a member's votes, and report the intents that were voted on but that this node lacks.
 
-    An intent counts as missing only if the member provides its record with the author's signature.
+    An intent is reported only if the member also provides the intent's record, signed by the intent's author. Nothing
+    is stored.
     """
     core = service.core
     frame = await _send_member_request(service, member, VoteHistoryRequestFrame(vote_range))
@@ -150,7 +151,8 @@ def _verify_missing_intents(
 ) -> list[MissingIntent]:
     """Verify the intent records that a member sent, and return a summary of each one that is missing from this node.
 
-    The ID of each valid intent is removed from `unknown_ids`.
+    `unknown_ids` is the set of intent IDs that this node was looking for. Each verified intent's ID is removed from it
+    in place.
     """
     missing: list[MissingIntent] = []
     for data in encoded_records:

@@ -24,10 +24,11 @@ OPTIONAL_CHALLENGE_TIMEOUT_S: Final = 0.5
 async def request_challenges(
     service: CoalitionService, frame: ChallengeRequestFrame, timeout_s: float = REQUIRED_CHALLENGE_TIMEOUT_S
 ) -> list[VerifiedRecord[Challenge]]:
-    """Request attestation challenges from the other members, and return once f+1 have responded or the time is up.
+    """Ask the other members for challenges, which a step uses to prove that its attestation evidence is fresh.
 
-    Here, f is the number of faulty members that the coalition tolerates. For a TPM, wait for all connected members,
-    because a dishonest member's secret cannot be unwrapped.
+    Returns when the timeout expires or f+1 members have responded, where f is the number of faulty members that the
+    coalition tolerates. Challenges for a TPM are the exception, and wait for all connected members. Each of those
+    contains a secret that the TPM must decrypt, and a dishonest member's secret may be undecryptable.
     """
     core, challenges = service.core, list[VerifiedRecord[Challenge]]()
     epoch = await service.call(lambda: core.record_set.epoch)
@@ -53,7 +54,11 @@ async def request_challenges(
 
 
 async def ensure_recent_challenges(service: CoalitionService) -> list[bytes]:
-    """Return the IDs of the attestation challenges that steps share, first renewing them if they are old or too few."""
+    """Return the IDs of the current attestation challenges, which steps use to prove that their evidence is fresh.
+
+    All steps use the same challenges. If they are too old, or there are too few, new ones are requested from the other
+    members first.
+    """
     core, recent = service.core, service.core.challenges
 
     def compute_renewal_timeout_s() -> float:

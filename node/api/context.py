@@ -1,7 +1,8 @@
 """The request context and helpers that all API routes share.
 
 This module selects a request's node and coalition, checks roles, detects retries, fetches lineage, and builds JSON
-responses. A process creates the routes only once, however many nodes it runs, so each request provides its own node.
+responses. One process can run several nodes but creates the routes only once, so a route looks up its node in each
+request.
 """
 
 from __future__ import annotations
@@ -111,9 +112,9 @@ class RequestContext:
     """The context in which an API request is handled: the node, one of its coalitions, and details about the caller.
 
     Attributes:
-        refused_repeats: Recently refused work that was not started manually.
+        refused_repeats: Automatically started steps that were recently refused, cached to delay submitting them again.
         audit_mode_counter: Records how steps in audit mode would have been decided.
-        worker: The calling worker's token, or `None` for a program that runs alongside the node.
+        worker: The calling worker's token, or `None` if the caller is a local program and not a worker.
         retry_age_s: How many seconds ago a retried request was first sent, or `None` if this is the first attempt.
     """
 
@@ -127,17 +128,19 @@ class RequestContext:
 
     @property
     def core(self) -> CoalitionCore:
-        """The coalition's core. Use it only on the worker thread, through `call_and_respond` or the service."""
+        """The `CoalitionCore`, which votes and stores records for this request's coalition.
+
+        Use it only on the node's worker thread, by passing a function to `call_and_respond` or `service.call`.
+        """
         return self.service.core
 
     async def authorize_request(self, target: object) -> None:
-        """Check that a request is within the scope of the worker's token and needs no unavailable coalition.
+        """Refuse a request if it is outside the scope of a worker's token, or requires an unavailable coalition.
 
         `target` is the request body, or the ID from the request's path.
 
         Raises:
-            `RequestRefusedError`: with the code `outside_of_token`, or `governance_missing` if a required coalition is
-                unavailable.
+            `RequestRefusedError`: with the code `outside_of_token` or `governance_missing`, respectively.
         """
         if self.core.coalitions.unavailable:
             await self.service.call(require_coalitions_available, self.core, target)
@@ -146,10 +149,10 @@ class RequestContext:
                 await self.service.call(require_within_token_scope, core, self.worker, target)
 
     def with_core(self, core: CoalitionCore) -> RequestContext:
-        """Return this request's context for the coalition that `core` serves.
+        """Return this request's context, switched to the coalition of the given `CoalitionCore`.
 
         Raises:
-            `RequestRefusedError`: with the code `starting` if the node is still opening that coalition.
+            `RequestRefusedError`: with the code `starting` if the node is still loading that coalition.
         """
         if core is self.core:
             return self
@@ -170,7 +173,7 @@ class RequestContext:
         return self.with_core(await self.service.call(select_core_by_name, self.core, coalition))
 
     async def select_coalition_by_subject(self, subject: str = "") -> RequestContext:
-        """Return this request's context for the coalition that has the record, asset, or run `subject`.
+        """Return this request's context, switched to the coalition that contains a given record, asset, or run.
 
         Raises:
             `RequestRefusedError`: if no single coalition can be chosen (see `select_core_by_subject`).
@@ -180,7 +183,10 @@ class RequestContext:
         return self.with_core(await self.service.call(select_core_by_subject, self.core, subject))
 
     async def select_request_coalition(self, request: Request, subject: str = "") -> RequestContext:
-        """Return the context for the coalition in the request's header, or else the coalition that has `subject`."""
+        """Return this request's context, switched to the coalition that the request's HTTP header specifies.
+
+        Without that header, use the coalition that contains the record, asset, or run given as `subject`.
+        """
         coalition_name = request.headers.get(COALITION_HEADER)
         return await (
             self.select_coalition_by_name(unquote(coalition_name))

@@ -1,6 +1,7 @@
 """Serves HTTP on the node's Unix socket or a TCP port, with connection limits and timeouts for slow clients.
 
-It runs an ASGI application with Hypercorn's Trio worker. Only the Unix socket's owner can connect to it.
+The server runs an ASGI application with Hypercorn on Trio. Only the user who owns the Unix socket can connect to that
+socket.
 
 Each listener has its own connection limit, so slow clients on one listener cannot crowd out the clients of another.
 """

@@ -99,9 +99,10 @@ def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:
 
 
 def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:
-    """Return the IDs of the held runs, least recently polled first.
+    """Return the IDs of the Dagster runs that are on hold, starting with the least recently polled.
 
-    The runs at the start of the list may have ended, since their queue has not polled them for the longest time.
+    Dagster's queue polls the node about each run that it is holding, so the runs at the start of the list are the most
+    likely to have ended.
     """
     oldest_first = reversed(held_run_lookup.list_held_runs(at.core))
     runs = (

@@ -66,8 +66,8 @@ async def submit_signed_record(at: NodeContextParam, body: SubmitRecordRequest) 
 async def _select_record_coalition(at: RequestContext, data: bytes) -> RequestContext:
     """Return the request context for the coalition that an encoded record belongs to.
 
-    If the record is invalid or the node is not in that coalition, return `at` unchanged, so that the first coalition
-    reports the error.
+    If the record is invalid, or the node is not in that coalition, the given context is returned unchanged. The error
+    is then reported when the record is submitted in that context.
     """
     try:
         record = decode_record(data)

@@ -84,7 +84,11 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
 async def _refresh_node_shares(
     at: RequestContext, node: str, shared_slots: list[tuple[CoalitionService, SharedPartition]]
 ) -> None:
-    """Add a node's shared partitions to `shared_slots`, and fetch its share terms and any versions this node lacks."""
+    """Find out which partitions a partner's node shares, and append them to the `shared_slots` list.
+
+    Also fetch the settings of those shares, such as their recipient lists, and the records of any versions that this
+    node lacks.
+    """
     service = at.service
     slots = await _fetch_shared_partitions(service, node)
     assets = set(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
@@ -106,9 +110,10 @@ async def _find_unfetched_partitions(
 
 
 def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
-    """Return those of `ids` whose records are stored on this node, together with the versions that they refer to.
+    """Filter record IDs down to the records that this node has stored completely.
 
-    The record of a copy can arrive without its version, in which case it is excluded.
+    A record that a version was copied to a partner can arrive before the record of the version itself. Such a record
+    counts only once the version's record is stored too.
     """
     records = [record for record in core.store.get(ids) if not _is_missing_from_latest_versions(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
@@ -122,9 +127,9 @@ def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[b
 
 
 def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) -> bool:
-    """Check whether `record` is a version that is stored but newer than every listed version of its partition.
+    """Check whether a stored materialization record is newer than the node's index of latest versions shows.
 
-    This happens when a version arrives as part of another member's vote request.
+    The index lags behind when the node received the record only as part of another member's vote request.
     """
     version = try_decode_record(record, MaterializationRecord)
     if version is None:
@@ -134,9 +139,10 @@ def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) 
 
 
 async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list[SharedPartition]:
-    """Request the partitions that a partner's node shares, keeping only those that its own organization writes.
+    """Ask a partner's node which asset partitions it shares.
 
-    Nodes that run earlier Comity releases list no partitions.
+    Partitions are dropped from the response unless that partner is the asset's writer. The result is empty if the
+    partner runs an earlier version of Comity.
     """
     slots: list[SharedPartition] = []
     for _ in range(PAGES_MAX):

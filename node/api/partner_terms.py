@@ -1,4 +1,6 @@
-"""Keeps this node's copy of partners' share terms up to date: recipient lists, partitionings, and stopped shares.
+"""Keeps this node's copy of its partners' share terms up to date.
+
+The terms of a share state who may receive the asset, how it is partitioned, and whether sharing has stopped.
 
 Spec: docs/spec/sharing.md section 3.
 """
@@ -58,9 +60,10 @@ class ShareTermsFetcher:
     async def refresh(
         self, service: CoalitionService, home: NodeDirectory, node: str, permit: bytes | None = None
     ) -> bool:
-        """Fetch a partner node's share terms, and return whether they are now stored on disk.
+        """Fetch and save a partner node's share terms, such as recipient lists, and return whether that succeeded.
 
-        If `permit` is given, the terms are fetched only once for the transfer under that permit.
+        A file transfer passes its permit's ID as `permit`. Repeated calls with the same permit don't fetch the terms
+        again.
         """
         peer = service, node
         if permit is not None and self._last_permits.get(peer) == permit:
@@ -136,9 +139,10 @@ async def _fetch_listing(
 
 
 def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing: PartnerListing) -> None:
-    """Save a partner node's share terms to disk, merged with the terms that it sent earlier.
+    """Save a partner node's share terms, such as recipient lists, merged with the terms that it sent earlier.
 
-    An asset that is no longer listed stays restricted, because its writer may have lost the share's terms.
+    If the partner no longer lists an asset, the asset is saved as unshared and with no recipients. It is not forgotten,
+    because the partner may simply have lost the terms.
     """
     known_listing, restores = core.partner_shares.by_node.get(node), len(core.restore_state.read_restores())
     if listing is known_listing and listing.restores == restores:

@@ -17,7 +17,7 @@ from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 
 def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
-    """Return the core that serves the coalition with the given name or ID.
+    """Return the `CoalitionCore` for the coalition with the given name or ID.
 
     Raises:
         `RequestRefusedError`: with the code `not_a_member` or `coalition_missing` if no single coalition matches, or
@@ -44,9 +44,9 @@ def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
 
 
 def select_core_by_subject(core: CoalitionCore, subject: str) -> CoalitionCore:
-    """Return the core of the one coalition that has the record, asset, or run `subject`.
+    """Return the `CoalitionCore` for the one coalition that contains a given record, asset, or run.
 
-    If `subject` is empty, every coalition matches.
+    `subject` identifies the record, asset, or run. If it is empty, every coalition matches.
 
     Raises:
         `RequestRefusedError`: with the code `coalition_missing` if several coalitions match.
@@ -72,9 +72,10 @@ def require_single_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
 
 
 def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
-    """Return the cores of the coalitions that have the record or run `subject`, or the latest version of that asset.
+    """Return the `CoalitionCore` of each coalition that contains a given record, run, or asset.
 
-    If there are none, return the cores of the coalitions whose policies cover the asset.
+    For an asset, these are the coalitions that have its latest version. If the asset has no version yet, they are the
+    coalitions whose policies cover it.
     """
     if not subject.isprintable():
         return []

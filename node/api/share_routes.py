@@ -86,9 +86,10 @@ async def update_share(at: NodeContextParam, request: Request, body: ShareReques
 
 
 def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> list[CoalitionCore]:
-    """Return the core of the best-matching coalition for a new share, preferring coalitions that have partners.
+    """Return the coalitions that a request to start or stop sharing an asset applies to.
 
-    For a request to stop sharing, return the cores of all coalitions in which the share exists.
+    A new share goes to the single best-matching coalition, and coalitions that have partners are preferred. A request
+    to stop sharing applies to every coalition in which the share exists.
 
     Raises:
         `RequestRefusedError`: with the code `coalition_missing` if several coalitions match equally well, or
@@ -209,10 +210,12 @@ async def _fetch_range_from_writer(
     range_request: FileRangeRequest,
     on_success: Callable[[str], Awaitable[None]] | None = None,
 ) -> bytes | ProblemFrame:
-    """Return a byte range from the first of the writer's nodes that provides it, or else one node's error frame.
+    """Download a byte range of a shared asset's files, trying each of the writer's nodes in turn.
+
+    If every node that responds returns an error, one of those errors is returned instead of the bytes.
 
     Args:
-        on_success: Called with the name of the node that sent the range.
+        on_success: Called with the name of the node that sent the bytes.
 
     Raises:
         `RequestRefusedError`: if none of the writer's nodes responded.

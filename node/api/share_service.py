@@ -86,7 +86,7 @@ class ShareService:
     async def reconcile_partitions(
         self, service: CoalitionService, asset: str, partitions: Collection[str]
     ) -> None:
-        """Release the approved results in the given partitions, and delete shared files that are no longer needed."""
+        """Make the approved versions of the given partitions available to partners, and delete unneeded files."""
         ordered = sorted(partitions)
         for first in range(0, len(ordered), PARTITION_BATCH_SIZE):
             batch = ordered[first : first + PARTITION_BATCH_SIZE]
@@ -96,7 +96,10 @@ class ShareService:
                 await trio.to_thread.run_sync(self.files.prune_partition, retained_files)
 
     async def reconcile_asset(self, service: CoalitionService, asset: str) -> None:
-        """Release approved results and delete unneeded shared files, for every partition of `asset` that has files."""
+        """Make an asset's approved versions available to partners, and delete its shared files that aren't needed.
+
+        This covers every partition of the asset that has shared files.
+        """
         folders = set(await trio.to_thread.run_sync(self.files.list_folders, asset))
         materialized_partitions = await service.call(_list_asset_partitions, service.core, asset)
         by_folder = {
@@ -152,18 +155,19 @@ class ShareService:
 
 
 async def _run_ignoring_store_errors(service: CoalitionService, work: Callable[[], Awaitable[None]]) -> None:
-    """Run `work` and ignore any `StoreError`, so that a store failure in this task does not stop the node.
+    """Run `work` and ignore any `StoreError`, so that a failure of one coalition's store doesn't stop the node.
 
-    The failed store's own service restarts the node without that coalition.
+    That coalition's `CoalitionService` handles the failure, by restarting the node without the coalition.
     """
     with suppress(StoreError):
         await service.run_and_log_errors("this node", work)
 
 
 def _pop_changed_partitions(core: CoalitionCore) -> Mapping[str, set[str]]:
-    """Dequeue a batch of record notifications, and return the shared partitions that they affect, by asset.
+    """Return the shared partitions that are affected by newly arrived records, grouped by asset.
 
-    A partition is affected by a new record about one of its versions, or about copies of the whole asset.
+    Each call removes one batch from the queue of new-record notifications. A record about a version affects that
+    version's partition. A record about releasing a whole asset affects all of the asset's partitions.
     """
     partitions_by_asset: defaultdict[str, set[str]] = defaultdict(set)
     by_subject = {compute_release_subject(asset): asset for asset in _list_shared_assets(core)}

@@ -112,11 +112,14 @@ async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: fl
 
 
 async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadResponse:
-    """Verify that an input's bytes match the version that the reader should be using.
+    """Verify that an input's bytes match the version that the reading step should be using.
 
-    If the input is read under an intent, the decision determines the correct version. Otherwise, the correct version is
-    the latest one, which the node requests from the writer because an older version would also be authentic. If the
-    writer is not connected, the latest known version is used, or the sidecar file next to the data.
+    If the read belongs to an intent, the decision on that intent determines the version. Otherwise, the step must use
+    the latest version. The node asks the asset's writer which version is the latest, because signatures alone would
+    also validate an older one.
+
+    If the writer is not connected, the node relies on the latest version that it knows of, or on the file of signed
+    records that is stored next to the data.
     """
     core = service.core
     if not request.intent:
@@ -134,10 +137,12 @@ async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadRe
 
 
 async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest) -> None:
-    """Fetch what the given steps need from partners: their inputs' latest versions, and challenges for their evidence.
+    """Fetch what the given steps need from partners before the steps' intents are submitted.
+
+    This includes the latest version of each input, and the challenges that prove that attestation evidence is fresh.
 
     Raises:
-        `RequestRefusedError`: if an input's sidecar is invalid.
+        `RequestRefusedError`: if an input comes with a file of signed records (a sidecar) that is invalid.
     """
     core = service.core
     await _await_witnesses_after_start(service)
@@ -165,10 +170,11 @@ async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest
 
 
 async def _await_witnesses_after_start(service: CoalitionService) -> None:
-    """Shortly after startup, wait until a partner has responded in each coalition whose log is witnessed.
+    """If the node has just started, wait for its witnesses to check whether its disk was reverted.
 
-    Without this wait, a single-member coalition would decide steps before a witness could report that the disk was
-    reverted.
+    The wait ends when one partner has responded in each coalition that has witnesses, or after a timeout. Without the
+    wait, a single-member coalition, which needs no partner's vote, could decide steps from a disk that was reverted to
+    an earlier state.
     """
     clock = service.core.clock
     if (remaining_s := min(clock.started - clock.get_precise_time(), 0) + STARTUP_WITNESS_WAIT_S) <= 0:
@@ -229,9 +235,10 @@ def _build_input_partition(core: CoalitionCore, name: str, partition: str, realm
 
 
 def _list_partitions_to_refresh(core: CoalitionCore, request: ReadRequest) -> list[InputPartition]:
-    """Return the partition whose latest version should be requested in this coalition before a read, as a list.
+    """Return a list containing the partition that is about to be read, so that its latest version is fetched.
 
-    The list is empty if only other coalitions cover the asset, so that this coalition's members don't learn about it.
+    The list is empty if only the node's other coalitions govern the asset. Asking about the asset in this coalition
+    would reveal it to members who shouldn't know about it.
     """
     is_known = not core.coalitions.has_multiple or is_asset_governed(core, request.asset)
     return (

@@ -1,8 +1,8 @@
-"""Handles API requests while a coalition is unavailable.
+"""Handles API requests while one of the node's coalitions is unavailable.
 
-Work that the coalition must record is refused, but its partners' assets are still listed. New steps are blocked
-separately, by `require_coalitions_available` in `comity.node.core.coalitions`. Call these functions on the worker
-thread.
+Requests are refused if that coalition would have to record them. Assets from partners in that coalition are still
+listed. New steps are blocked separately, by `require_coalitions_available` in `comity.node.core.coalitions`. Call these
+functions on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -34,10 +34,15 @@ from comity.protocol.errors import ConfigError
 
 
 def require_coalitions_available(core: CoalitionCore, target: object) -> None:
-    """Refuse a request with `governance_missing` if an unavailable coalition covers its assets or may have its record.
+    """Refuse a request with `governance_missing` if it depends on a coalition that is unavailable.
 
-    `target` is a request body or an intent ID. Call this only while at least one coalition is unavailable. A read
-    without an intent is allowed in audit mode, and a release check for a version that this node has is always allowed.
+    A request depends on a coalition if the coalition governs the request's assets, or may have the record that the
+    request refers to. There are two exceptions:
+
+    - An asset in audit mode may be read without an intent.
+    - A release may be checked if this node has the version's record.
+
+    `target` is a request body or an intent ID. Call this only while at least one coalition is unavailable.
     """
     match target:
         case bytes():

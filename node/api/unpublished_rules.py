@@ -1,7 +1,7 @@
-"""Warns about or refuses a step whose project has unpublished rules (`rules_not_published`).
+"""Warns about or refuses a step whose project has unpublished policy changes (`rules_not_published`).
 
-It compares the project's policy with the active policy, and also warns about output names that look like typos. The
-step sends the policy text, so this module opens no files.
+The module compares the policy files in the project with the coalition's active policy. It also warns about output names
+that look like typos. The step sends the text of its policy files, so this module opens no files.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ _LISTED_ASSETS_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class _UnpublishedEdit:
-    """A project policy that differs from the active policy. `comparison` is `None` if the policy has an error."""
+    """A policy in a project's files that differs from the coalition's active policy.
+
+    The `comparison` field describes the differences. It is `None` if the project's policy has an error or is merely an
+    older published version.
+    """
 
     problem: str
     fix: str
@@ -55,11 +59,16 @@ class ProjectPolicyChecker:
     def check_step(
         self, core: CoalitionCore, step: StepRequest, *, is_strict: bool
     ) -> tuple[list[str], list[CodedReason]]:
-        """Return the warnings to add to a step's log, and the causes for refusing the step.
+        """Check a step's project for unpublished rules, and return warnings to log and causes for refusing the step.
 
-        Unpublished rules block a step only if `is_strict` is true, the step is not in a preview, and the coalition has
-        a single member. The rules must also either contain an error or add protection to one of the step's outputs. A
-        step's follow-up intent is not checked again.
+        Unpublished rules cause a refusal only if all of these are true:
+
+        - The node is configured to require published rules (`is_strict`).
+        - The step is not in a preview.
+        - The coalition has a single member.
+        - The rules contain an error, or they add protection to one of the step's outputs.
+
+        If a step submits a second intent after it has run, that intent is not checked.
         """
         if step.follows:
             return [], []
@@ -153,10 +162,10 @@ def _find_unpublished_edits(
 def _compare_with_published(
     texts: ProjectPolicyFiles, cores: Sequence[CoalitionCore]
 ) -> _UnpublishedEdit | None:
-    """Compare a project's policy with the published policies, and describe the difference, or return `None`.
+    """Describe how a project's policy differs from the published policy, or return `None` if they are the same.
 
-    `cores` are the coalitions that the policy may belong to. The organization's single-member coalition takes
-    precedence.
+    `cores` lists the coalitions in which the policy may have been published. If one of them has this organization as
+    its only member, that one is considered first.
     """
     source = _compile_policy(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_sole_member)

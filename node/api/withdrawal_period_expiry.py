@@ -1,6 +1,8 @@
-"""Checks for expired withdrawal periods, with a timeout and without blocking the node's other work.
+"""Periodically marks versions as out of date when their withdrawal period has expired.
 
-The check runs when the node starts, after a new version of a filter list, and every minute.
+A withdrawal period is the deadline for removing a person's rows from existing versions after the person withdraws
+consent. The check runs when the node starts, after each new version of a filter list, and every minute. It has a
+timeout, and doesn't block the node's other work.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ continues in the next run.
 async def expire_withdrawal_periods(
     service: CoalitionService, home: NodeDirectory, timeout_s: float = EXPIRY_TIMEOUT_S
 ) -> None:
-    """Mark versions as out of date if their withdrawal period has expired, in all of the node's coalitions.
+    """Mark versions as out of date if they have missed the deadline for applying a withdrawal of consent.
 
-    Stop once `timeout_s` have elapsed, even if the work is not finished.
+    This covers all of the node's coalitions. It stops after `timeout_s` seconds, even if the work is not finished.
     """
     with trio.move_on_after(timeout_s):
         await service.run_and_log_errors(

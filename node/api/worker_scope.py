@@ -1,10 +1,11 @@
 """Refuses a worker's request with `outside_of_token` if its token does not cover the assets or the environment.
 
-A worker can materialize only the assets that its token covers. The same scope applies to everything else that it does:
-reading inputs under its own intents, and starting, recording, discarding, checking, and publishing versions. Steps that
-no policy covers are unrestricted.
+A worker can materialize only the assets that its token covers. The same limit applies when it starts, records,
+discards, checks, or publishes a version. To read inputs under an intent, the token must cover that intent's outputs.
+Steps that no policy covers are unrestricted.
 
-Call these functions on the node's worker thread, which runs the cores and is unrelated to the remote workers above.
+Call these functions on the node's internal "worker thread", which despite its name is unrelated to the remote workers
+described here.
 """
 
 from __future__ import annotations
@@ -101,9 +102,10 @@ def _require_step_in_scope(core: CoalitionCore, worker: WorkerToken, request: St
 
 
 def _require_intent_in_scope(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
-    """Require that the worker's token covers all of an intent's outputs and the environment of its credential.
+    """Require that a worker's token covers all of an intent's outputs, and the intent's environment.
 
-    An unknown intent passes, because the route reports that error.
+    The environment is taken from the intent's credential. An unknown intent passes this check, because the API route
+    reports that error itself.
     """
     record = core.record_set.get(intent, Intent)
     if record is None:
@@ -135,10 +137,10 @@ def _require_held_run_in_scope(core: CoalitionCore, worker: WorkerToken, run: He
 
 
 def _require_refusal_in_scope(core: CoalitionCore, worker: WorkerToken, request: RefusalRequest) -> None:
-    """Require that the worker's token covers the assets in a report of a refused step.
+    """Require that a worker's token covers the assets that the worker lists when it reports a refused step.
 
-    The token must cover the outputs, and every known input that is not listed in one of the worker's intents for the
-    same run.
+    The token must cover all of the step's outputs. It must also cover each input, with two exceptions: versions that
+    this node doesn't know, and versions that the worker already listed in an intent for the same run.
     """
     _require_assets_in_scope(core, worker, request.assets)
     run_inputs = _collect_run_inputs(core, worker, request.run) if request.inputs else frozenset[bytes]()

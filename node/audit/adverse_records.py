@@ -1,8 +1,8 @@
-"""Finds the records for the "Found since" field of an audit report row, and the row's code reviews and vouchers.
+"""Finds the revocations, invalidations, code reviews, and vouchers to show in a row of an audit report.
 
-"Found since" lists revoked keys, revoked approvals, and invalidated versions, regardless of when they were recorded.
-The same functions that evaluate intents decide whose statements count, so a report lists the same records as
-`comity why`.
+The row's "Found since" field lists revoked keys, revoked approvals, and invalidated versions, regardless of when they
+were recorded. To decide whether the signer of such a record was authorized, this module uses the same functions as
+voting does. A report therefore lists the same records as `comity why`.
 """
 
 from __future__ import annotations
@@ -63,9 +63,11 @@ _EVENT_BY_RECORD_KIND: Final = {
 
 @dataclass(frozen=True, slots=True)
 class AdverseFinding:
-    """A finding that `record`, such as a revocation or an invalidation, counts against the record `target`.
+    """A finding that one record, such as a revocation or an invalidation, undermines another record.
 
     Attributes:
+        record: The revocation, invalidation, or similar record.
+        target: The record that it applies to.
         what: A one-word label, such as `revoked` or `marked`.
         proof: The IDs of the records from which a third party can derive the same finding.
     """
@@ -154,9 +156,11 @@ class _LazyVerifiedRecords(dict[bytes, Any]):
 
 
 class AdverseRecordFinder:
-    """Finds the valid revocations, invalidations, and other adverse records that count against given records.
+    """Finds the valid revocations, invalidations, and suspensions that apply to given records.
 
-    `lookup_related_records` is a function that returns every record that refers to a given record ID, regardless of who wrote it.
+    Args:
+        lookup_related_records: A function that takes a record ID and returns every record that refers to it, regardless
+            of author.
     """
 
     def __init__(self, history: GovernanceHistory, lookup_related_records: RelatedRecordLookup) -> None:
@@ -167,9 +171,10 @@ class AdverseRecordFinder:
         self._findings_by_authority: dict[bytes, list[AdverseFinding]] = {}
 
     def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
-        """Return the findings against `records` and the certificates or credentials that they rely on, oldest first.
+        """Return the revocations, invalidations, and suspensions that affect the given records, oldest first.
 
-        Suspensions that ended before the time `at` are omitted.
+        This includes those that affect a certificate or credential on which one of the records relies. Suspensions that
+        ended before the time `at` are omitted.
         """
         findings = {
             (finding.record.header.at, finding.record.id, finding.target.id): finding
@@ -188,9 +193,10 @@ class AdverseRecordFinder:
         return any(finding.what == "revoked" for finding in self._get_record_findings(record))
 
     def list_counted_code_statements(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
-        """Return the code authorship and review statements that all of `votes` counted, for each partition group.
+        """Return the code reviews and authorship claims that every one of the given votes accepted as valid.
 
-        Return an empty list if a required record is missing.
+        The result has one entry for each group of output partitions that the intent evaluates together. It is empty if
+        a required record is missing.
         """
         verified_records = _LazyVerifiedRecords(self._find_verified)
         try:
@@ -207,7 +213,10 @@ class AdverseRecordFinder:
             return []
 
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
-        """Yield the vouchers that a permit relies on for one partition group, formatted for the `vouched_by` field."""
+        """Yield the vouchers that a permit relies on, formatted for the `vouched_by` field of an audit report.
+
+        Only the vouchers for the output partitions in `group` are included.
+        """
         vote_request = (
             self._history.find(permit.ask)
             if self._history.recognizes_other_coalitions(permit.epoch)
@@ -280,9 +289,10 @@ class AdverseRecordFinder:
                     )
 
     def _find_rules_allowing_report(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
-        """Return the latest taxonomy and policy records if they allow `report` to be made about `target`.
+        """Return the latest taxonomy and policy records, if they entitle the signer of a report to make it.
 
-        Return an empty list if they don't, or if the report or its signer's authority has been withdrawn.
+        Here, `report` is a signed record, such as an invalidation, about another record (`target`). The result is empty
+        if the signer is not entitled, or if the report or the signer's credential has been revoked.
         """
         rules = self._history.get_latest_policy_records()
         for link in trace_report_credentials(report, self._verified_authorities):

@@ -94,7 +94,10 @@ class ReportBundleBuilder:
             yield targets, records
 
     def _collect_dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
-        """Return the records that `targets` depend on, including their epochs' rules, and the IDs that are missing."""
+        """Return all records needed to verify the target records, and the IDs of any that are missing.
+
+        This includes the taxonomy and policies of each epoch in which a collected vote was cast.
+        """
         records, missing, size = RecordsById(), set[bytes](), 0
 
         def add_with_dependencies(record_ids: Iterable[bytes]) -> None:

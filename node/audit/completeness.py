@@ -49,10 +49,12 @@ def compute_log_verdict(
 ) -> LogVerdict:
     """Check an audit report's log for completeness and tampering, and return the findings.
 
-    The report must have a log, and its files must be the ones that were signed.
+    The caller must already have checked that the report includes a log, and that the report's files match their signed
+    digests.
 
     Raises:
-        DecodeError, VerificationError: if a log file does not have the structure that the statement describes.
+        DecodeError, VerificationError: if a log file does not have the structure that the report's signed manifest
+            describes.
     """
     checker = _LogChecker(folder, audit, roots)
     progress("checking the log", 0, 0)
@@ -133,7 +135,11 @@ class _LogChecker:
                 self._add_finding(self._wording("finding.wrong_key_file", file=name))
 
     def check_control_records(self) -> None:
-        """Check that each log begins where the previous log ends, and build the report's timeline of events."""
+        """Check that an audit report's logs form an unbroken sequence, and build the report's timeline of events.
+
+        A node can start a new log, for example after it is restored from a backup. Each new log must begin exactly
+        where the previous one ended.
+        """
         verdict, records, wording = self.verdict, list(self.verdict.records.values()), self._wording
         controls = filter_control_records(self._records.values(), self._history)
         begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
@@ -186,9 +192,10 @@ class _LogChecker:
                     verdict.remarks.append(text)
 
     def _iter_rule_arrival_times(self) -> Iterator[tuple[str, ArrivalWindow]]:
-        """Yield each epoch's and owner policy's ID with the time window in which it first entered the node's log.
+        """Yield the ID of each epoch and owner policy, with the time window in which the node first received it.
 
-        The timestamp in such a record shows only when it was written, not when the node received it.
+        The window is inferred from the record's position in the node's log. The record's own timestamp can't be used,
+        because it shows only when the record was written.
         """
         # A node retains few checkpoints, so use the times of its own intents to narrow the lower bound. An intent may
         # have been fetched back from a partner after a data loss, so only a checkpoint proves that a log entry already
@@ -218,7 +225,10 @@ class _LogChecker:
             notes.append(self._wording("doubt.unlogged", count=unlogged))
 
     def check_headers(self, rows: Iterable[ReportRow]) -> None:
-        """Check the record headers of the reporting period and, if the report is unfiltered, that no row is missing."""
+        """Check that an audit report includes the header of every log record in the reporting period.
+
+        If the report was generated without filters, also use those headers to check that no report row is missing.
+        """
         verdict, total, wording = self.verdict, self.manifest.size, self._wording
         if self.manifest.headers is None:
             verdict.add_doubt(wording("doubt.no_headers"), "enforced", "whole")
@@ -261,9 +271,10 @@ class _LogChecker:
 def add_late_records(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, marks: Sequence[LogTimestamp]
 ) -> None:
-    """Add to `verdict` the records that are dated well before a signed log timestamp that does not cover them.
+    """Find the records that entered the log long after their own timestamps, and add them to `verdict`.
 
-    A record is late if it is dated more than `LATE_S` before a time at which the log did not yet contain it.
+    A signed checkpoint shows that a record was not yet in the log at the checkpoint's time. The record is late if its
+    own timestamp is more than `LATE_S` seconds before that time.
     """
     manifest, ordered = audit.log or LogManifest(), sorted(marks, key=lambda mark: mark.place)
     positions, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]

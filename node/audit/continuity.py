@@ -59,10 +59,12 @@ class EarlierReport:
 def open_earlier_report(
     name: Path | None, coalition: bytes, member: str
 ) -> Generator[EarlierReport | None, None, None]:
-    """Open and verify the audit report (a folder or zip file) passed to `--after`, or yield `None` if none was.
+    """Open and verify the earlier audit report (a folder or zip file) that was passed to `--after`.
+
+    Yields `None` if the option was not used.
 
     Raises:
-        ConfigError: if a report from this member and coalition cannot be a continuation of the earlier report.
+        ConfigError: if the earlier report is for a different coalition or member, or has no log.
         DecodeError, VerificationError: if the earlier report differs from what was signed.
     """
     if name is None:
@@ -132,7 +134,10 @@ def check_log_continuity(
 
 
 def _describe_record(record: bytes, header: HeaderSummary | None) -> str:
-    """Return a reference to a record. Comparisons are never stored in a report, so they use the newest wording."""
+    """Describe a record for a message about the differences between two audit reports.
+
+    These messages are never stored in a report, so they always use the wording of the newest report format.
+    """
     return load_wording(NEWEST_FORMAT).describe_record(header, record) if header else f"record {record.hex()}"
 
 
@@ -175,10 +180,10 @@ def _add_discontinuity_findings(
     manifest: LogManifest,
     earlier: EarlierReport,
 ) -> None:
-    """Add findings to `verdict` for a log that does not continue from the earlier report.
+    """Add findings to `verdict` that explain how a report's log diverges from the log in an earlier report.
 
-    The affected records are listed only if both reports are full reports, because a short report omits older record
-    IDs.
+    The affected records are listed only if both reports include the IDs of all log records. A report in the short
+    format omits the older IDs.
     """
     add_finding, text = (
         verdict.coverage.add_finding,

@@ -22,7 +22,10 @@ POLICY_RECORD_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
 def finalize_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
-    """Set a report row's bundle and withheld row count, which don't come from signed records, and its final text."""
+    """Fill in an audit report row's bundle name, withheld row count, and description, and return the row.
+
+    The bundle name and the count are passed in, because they can't be derived from signed records.
+    """
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, describe_row(row, audit.v)
     if rows_withheld or not bundle:
         counted = audit.wording("own.counted") if rows_withheld else ""
@@ -50,9 +53,9 @@ def encode_jsonl_row(audit: ReportStatement, row: ReportRow) -> bytes:
 
 
 def get_row_key(row: ReportRow) -> tuple[str, str, str]:
-    """Return a key that distinguishes the report rows derived from one intent or copy event.
+    """Return a key that tells apart the audit report rows that come from the same intent or the same partner copy.
 
-    The key is not unique if an asset's partitions declare different columns.
+    Two rows can still have the same key if partitions of one asset declare different columns.
     """
     return row.asset, row.decision, row.answer
 
@@ -91,7 +94,10 @@ def _format_policy_path(kind: str, digest: bytes) -> str:
 
 
 def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
-    """Return the statement's `epochs` value: the policy file paths for each epoch whose number is in `used`."""
+    """Map the number of each epoch in `used` to the paths of that epoch's policy files in an audit report.
+
+    The result becomes the `epochs` field of the report's signed manifest.
+    """
     return {
         str(number): [_format_policy_path(*body) for body in epoch.list_taxonomy_and_policies()]
         for number, epoch in enumerate(epochs)

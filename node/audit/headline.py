@@ -148,7 +148,7 @@ def _build_witnessed_result(
 
 
 def label_if_operator_claim(text: str, audit: ReportStatement) -> str:
-    """Return the text of a finding or caveat, labeled as the operator's claim if the operator supplied it."""
+    """Return a sentence from an audit report, labeled as the operator's own claim if the operator supplied it."""
     coverage = audit.coverage
     is_operator_claim = (
         text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
