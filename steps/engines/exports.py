@@ -19,9 +19,11 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 def defer_column_reports(
     permitted: PermittedOutput | None, report: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
-    """Yield a callback for `publishing.publish_query` that collects an export's columns, or `None` for other outputs.
+    """Collect an export's column descriptions during a write, and pass them to the function `report` afterward.
 
-    The columns are passed to `report` only after the block exits, when the engine is no longer in use.
+    This context manager yields the callback that `publishing.publish_query` calls to collect the columns. It yields
+    `None` if the output isn't an export. Reporting is delayed until the block exits, when the database engine is no
+    longer in use.
     """
     if permitted is None or permitted.export is None:
         yield None
@@ -35,9 +37,10 @@ def defer_column_reports(
 
 
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
-    """Describe the columns of an export's query for the policy review.
+    """Describe the columns of an export's query, so that `comity policy review` can show them to the user.
 
-    The query is run only if the node has no profile yet for a column that the policy hasn't decided on.
+    The query is run only to profile a column's values. A profile is needed if the policy hasn't decided whether to
+    export the column, and the node doesn't have a profile of it yet.
     """
     from comity.steps.engines.column_shapes import profile_query_columns
 

@@ -1,7 +1,7 @@
-"""Finds the columns of a query that would lose a class, using its SQL and the actual columns of its tables.
+"""Finds columns of a query that contain classified data but would be recorded without that class.
 
-A permit is based only on column names, and on the column sources that an asset definition declares or that were
-predicted before the run.
+A permit is based only on column names and on the lineage that was declared or predicted before the run, so it can miss
+a derived column. This module traces the actual lineage from the query's SQL and the columns of its tables.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ from comity.steps.tables.formats import build_unwritable_error
 
 
 def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
-    """Trace a query's column lineage, and return its permit extended to the columns that inherit a withheld class.
+    """Extend a permit to withhold the columns that a query's SQL derives from a withheld class of data.
 
-    If the permit has no column allowlist, a copy of a masked column is rejected.
+    Return the extended permit.
 
     Raises:
-        `UnwritableError`: if a column would lose a class, or would expose the original values of a masked column.
+        `UnwritableError`: if a column would be recorded without a class that it inherits from an input column. For a
+            permit without a column allowlist, also if a column would expose the original values of a masked column.
     """
     require_allowlist(permitted, list(engine.get_column_types(rows)) if permitted.has_allowlist else ())
     earlier = [
@@ -103,14 +104,16 @@ def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
 def propagate_withheld_classes(
     lineage: SqlSources, permitted: PermittedOutput, engine: Engine, format_remedy: Callable[[str], str]
 ) -> PermittedOutput:
-    """Return the permit, extended to withhold the columns that `lineage` shows are derived from a withheld class.
+    """Return a copy of a permit that also withholds the columns that are derived from a withheld class of data.
 
     Args:
-        format_remedy: Returns advice on how to assign a given class to a column.
+        lineage: The input columns from which each of a query's columns is derived.
+        format_remedy: Takes a class, and returns advice on how to assign that class to a column.
 
     Raises:
-        `UnwritableError`: if a column would be recorded without the class of a source column and can't be withheld
-            instead, because the permit doesn't withhold that class or the step declared the column.
+        `UnwritableError`: if a column would be recorded without a class that it inherits, and can't be withheld
+            instead. A column can't be withheld if the permit doesn't withhold the class, or if the step declared the
+            column.
     """
     withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
     classes = [

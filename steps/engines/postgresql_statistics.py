@@ -49,9 +49,12 @@ in place because it has no rows or has a statistics target of 0.
 
 
 def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -> list[str]:
-    """Remove sampled values that a permit doesn't allow from the PostgreSQL statistics of a committed table.
+    """Remove values that a permit doesn't allow from the samples in a table's PostgreSQL planner statistics.
 
-    `rows` must have the same columns as the table. Return warnings if some of the values may remain.
+    The write to the table must already be committed. Return warnings if some of the values may remain.
+
+    Args:
+        rows: A table or query with the same columns as the table, which is used to look up their names and types.
     """
     engine, allowed = rows.engine, rows.get_allowed_columns(permitted)
     nested = find_unrestrictable_columns(
@@ -78,7 +81,10 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
 
 
 def _refresh_statistics(engine: Engine, query: str) -> list[str]:
-    """Run `ANALYZE` on the tables that have samples, and return instructions for whatever another role has to do."""
+    """Run `ANALYZE` on the tables whose statistics contain sampled values, so that the old samples are replaced.
+
+    Return instructions for any cleanup that the table's owner or a superuser has to do instead.
+    """
     engine.run(f"set local lock_timeout = '{LOCK_TIMEOUT}'")
     owned = {table: is_owned for table, _, is_owned, _ in engine.run(query)}
     if owned_tables := ", ".join(sorted(table for table in owned if owned[table])):

@@ -1,7 +1,8 @@
 """Replaces a table's rows with the permitted rows of a query, in a single database transaction.
 
 The table itself is preserved, along with its grants, views, and indexes, and it only ever contains permitted rows. The
-node records the version after the commit. If that fails, governed steps reject the table until it is written again.
+node records the version after the commit. If recording fails, governed steps reject the table until it is written
+again.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class PublishResult:
 def require_publishable(
     target: ConnectedTable, permitted: PermittedOutput | None, partitions: Mapping[str, PartitionFilter]
 ) -> None:
-    """Check that a table's rows can be replaced under a permit, as far as that is known before there is a query.
+    """Check in advance that a table's rows can be replaced under a permit, before the step provides its query.
 
     Args:
         partitions: The row filter for each partition to replace. An unpartitioned asset has one entry with an empty
@@ -154,9 +155,10 @@ def _report_columns_and_refine_permit(
     report_columns: Callable[[Engine, str], None] | None,
     failure_message: str,
 ) -> PermittedOutput:
-    """Report a query's columns, and return its permit after tracing classes through its SQL.
+    """Report a query's columns, and extend its permit to withhold columns that are derived from withheld data.
 
-    `failure_message` is the prefix for an engine error that occurs while the columns are reported.
+    Return the extended permit. If the engine fails while the columns are reported, the error message starts with
+    `failure_message`.
     """
     # Import lazily, because steps without a query don't need the SQL tracing code.
     from comity.steps.engines.lost_classes import refine_permit_for_query
@@ -298,9 +300,10 @@ def _is_type_compatible(engine: Engine, new: str, old: str) -> bool:
 def _stage_permitted_rows(
     target: ConnectedTable, name: TableName | None, restricted_query: RestrictedQuery, *, needs_check: bool
 ) -> str:
-    """Return a SQL table expression for the permitted rows, with the same columns as the existing table, if any.
+    """Return a SQL table expression for the permitted rows of a query, ready to insert into the target table.
 
-    The rows are written to a temporary table if they have to be checked, or if the engine requires it.
+    If the target table exists, the expression has the same columns. The rows are first written to a temporary table if
+    they have to be checked, or if the engine requires it.
     """
     engine, query = target.engine, restricted_query.build_select()
     if name is not None:

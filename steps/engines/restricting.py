@@ -1,9 +1,10 @@
 """Applies a permit in SQL, in any engine: drops and masks columns, filters rows, and removes small groups.
 
-The result has the same rows that `steps/enforcement/restriction.py` produces in memory. `steps/enforcement/masking.py`
-defines the functions that transform and test values, and each engine applies those functions in its own way. As a
-result, no key and no entry of a filter list ever appears in a SQL statement. pandas and pyarrow are imported only for a
-permit that has such obligations.
+The result has the same rows that `steps/enforcement/restriction.py` produces in memory.
+
+Values are masked and filtered by the Python functions in `steps/enforcement/masking.py`, which each engine calls in its
+own way. Pseudonym keys and filter list entries therefore never appear in a SQL statement. pandas and pyarrow are
+imported only if the permit needs those functions.
 """
 
 from __future__ import annotations
@@ -59,9 +60,8 @@ _PSEUDONYM_CHARS: Final = 34
 class RestrictedQuery:
     """The rows of a query that remain after a permit is applied.
 
-    `rows` still has the withheld columns, and only `build_select` removes them.
-
     Attributes:
+        rows: A SQL table expression for the rows. It still has the withheld columns, which only `build_select` removes.
         names: All columns of the query.
         original_row_count: The number of rows that the query returned, or `None` if the permit removes no rows.
         is_staged: Whether `rows` is a temporary table, which doesn't need to be copied again before it is checked.
@@ -179,12 +179,12 @@ def list_withheld_columns(engine: Engine, types: Mapping[str, str], permitted: P
 def _reject_double_pseudonymization(
     engine: Engine, rows: str, table: str, originals: Mapping[ColumnObligation, str], values: PermitValues
 ) -> None:
-    """Raise an error if a query would pseudonymize the pseudonyms that are already in its own target table.
+    """Raise an error if a query reads pseudonyms from its own target table and would pseudonymize them again.
 
     The check compares values, so it also detects pseudonyms that are read through a view or a function.
 
     Args:
-        originals: For each obligation, the column of `rows` that contains the values from before it was applied.
+        originals: Maps each pseudonymization obligation to the column that contains the values to be pseudonymized.
     """
     from comity.steps.enforcement.masking import can_reuse_pseudonyms
 
@@ -257,8 +257,9 @@ def _filter_and_mask_rows(
 ) -> str:
     """Return SQL for the rows that pass all row filters, with their values masked.
 
-    Later filters and masks never receive a row that was filtered out. If `groups` count distinct people, a column of
-    person IDs is added for each entry of `map_person_id_columns`, computed from the original values.
+    Later filters and masks never receive a row that was filtered out. If a minimum group size counts distinct people,
+    the result also has a temporary column of normalized IDs for each person ID column. Those IDs are computed before
+    masking.
     """
     persons = map_person_id_columns(groups)
     if not changes and not persons:
@@ -304,7 +305,10 @@ def _build_person_id_column(engine: Engine, rows: str, type_name: str, name: str
 def add_person_id_column(
     engine: Engine, rows: str, types: Mapping[str, str], obligation: CountObligation
 ) -> str:
-    """Return SQL for `rows` with the person ID column that `count_rows_below_minimum` needs for an obligation."""
+    """Return SQL that adds a column of normalized person IDs to a table or query, for counting distinct people.
+
+    `count_rows_below_minimum` needs this column to check an obligation that sets a minimum number of people per group.
+    """
     return _filter_and_mask_rows(engine, rows, types, (), PermitValues(), [obligation])
 
 

@@ -51,14 +51,14 @@ _CHILD_TABLE_HINT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class TableStateBeforeStep:
-    """The state of a table before the step ran. The defaults describe a table that wasn't inspected.
+    """The state of a table before a step wrote to it. The defaults describe a table that wasn't inspected.
 
     Attributes:
-        non_empty_columns: The columns that had a value, or `None` if any column may have had one.
-        last_load_id: The ID of dlt's latest load, if the table has load IDs.
+        non_empty_columns: The columns that had a non-null value, or `None` if that is unknown.
+        last_load_id: The ID of the latest load, if the loading tool dlt has stored load IDs in the table.
         written: The partitions of the table that the step writes.
         other_rows: The number of rows outside those partitions, or `None` if they weren't counted.
-        other_rows_comply: Whether the rows outside those partitions were found to meet the obligations.
+        other_rows_comply: Whether the rows outside those partitions were found to meet the permit's obligations.
     """
 
     has_rows: bool = True
@@ -70,11 +70,16 @@ class TableStateBeforeStep:
 
 
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
-    """Check that compliance with a permit can be verified just by inspecting the table that the step writes.
+    """Check that Comity can verify a permit just by inspecting a table that the step writes directly.
+
+    Verification is impossible in any of these cases:
+
+    - The permit has masks or row filters.
+    - A minimum group size or count depends on a withheld column, or on masked person IDs.
+    - The permit withholds a column that the step has declared.
 
     Raises:
-        `UnwritableError`: if the permit has masks or row filters, has a minimum that is counted by a withheld column or
-            by masked person IDs, or withholds one of the step's `declared` columns.
+        `UnwritableError`: in any of those cases.
     """
     require_allowlist(permitted, list(declared))
     fix = "Give Comity a comity.Query or a DataFrame to write instead"
@@ -105,9 +110,12 @@ def inspect_table_before_step(
 ) -> TableStateBeforeStep:
     """Check the existing table against the permit before the step runs, and return the table's state.
 
+    Child tables are checked too. These are the tables, such as `issues__labels`, in which loading tools store nested
+    lists.
+
     Args:
-        others: The table names of other assets, without their schemas. They are never treated as child tables,
-            whatever their names.
+        others: The table names of other assets, without their schemas. They are never treated as child tables, even if
+            their names suggest it.
         extra_partitions: Additional partitions that the step writes, which are inspected separately.
 
     Raises:
@@ -144,7 +152,8 @@ def inspect_table_after_step(
 ) -> dict[str, MeasuredVersion]:
     """Check the table against the permit after the step has run, and return the hashed content of each partition.
 
-    If no column distinguishes the partitions, each partition's content lists only the table's columns.
+    If a partitioned table has no partition column, its partitions can't be hashed separately. The result for each
+    partition then lists the table's columns, but has no digest or row count.
 
     Raises:
         `UnwritableError`: if the table doesn't exist, or contains more than the permit allows.
@@ -228,9 +237,12 @@ def _reject_writes_outside_partitions(
 ) -> None:
     """Raise an error if there are signs that the step wrote rows outside its own partitions.
 
-    Other runs may write their own partitions at the same time, so only two signs count. The first is that one of the
-    step's partitions is empty while the number of other rows has grown. The second is that the other rows violate an
-    obligation, and either a partition is empty or those rows complied before.
+    Other runs may write their own partitions at the same time, so a change to the rest of the table isn't enough. Only
+    these signs count:
+
+    - One of the step's partitions is empty, and the rest of the table has gained rows.
+    - One of the step's partitions is empty, and the rest of the table violates an obligation.
+    - The rest of the table violates an obligation, although it complied before the step ran.
     """
     engine, written = target.engine, before.written or list(partitions.values())
     if not all(written):
@@ -319,11 +331,13 @@ def _check_table_and_children(
     *,
     only_non_empty: bool = False,
 ) -> tuple[list[_WrittenRows], list[str]]:
-    """Check a table, its child tables, and its dlt staging copies against a permit.
+    """Check a table against a permit, together with the related tables that the loading tool dlt creates.
+
+    The related tables are the child tables that store nested lists, and the copies in dlt's staging schema.
 
     Returns:
-        The checked tables, and the columns to list in the record. With `only_non_empty`, only columns that have a value
-            are listed.
+        The checked tables, and the columns to list in the materialization record. With `only_non_empty`, columns that
+            contain only nulls aren't listed.
     """
     engine, columns = target.engine, list[str]()
     children, tables = (
@@ -388,18 +402,20 @@ def _find_row_violation(
 
 
 def _build_violation_error(problem: CodedReason, fix: str) -> UnwritableError:
-    """Build the error for a permit violation in data that remains in its table.
+    """Build the error for a permit violation in a table that the step wrote directly.
 
-    Cause codes for staged data are replaced, because they would imply that the data was discarded.
+    The offending data remains in the table. A cause code that starts with `staged_` would imply that the data was
+    discarded, so it is replaced with `column_not_permitted`.
     """
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
     return build_unwritable_error(code, problem.message, fix, **problem.parameters)
 
 
 class _WrittenRows(EngineRows):
-    """The rows of a directly written table, or of its child table at `path`.
+    """The rows of a table that a step wrote directly, wrapped so that they can be checked against a permit.
 
-    Column names are interpreted in the way that loaders such as dlt name nested fields.
+    Loading tools such as dlt flatten nested fields into columns such as `user__email`, and column names are interpreted
+    accordingly. They also store nested lists in child tables. For a child table, `path` identifies the list.
     """
 
     def __init__(self, engine: Engine, table: TableName, path: str, rows: str = "") -> None:

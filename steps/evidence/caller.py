@@ -44,7 +44,8 @@ def measure_caller(
 ) -> CodeMeasurement | None:
     """Measure the code of the script or notebook that has the given global namespace.
 
-    Return `None` if the caller has neither a file nor notebook cells and `root` is `None`.
+    Return `None` if there is nothing to measure: the caller has no file and no notebook cells, and no directory was
+    passed as `root`.
 
     Args:
         extra_files: module files to include even if the caller doesn't import them.
@@ -107,7 +108,8 @@ def measure_running_code(caller: FrameType, root: Path | str | None) -> CodeMeas
 def _list_running_files(caller: FrameType) -> set[str]:
     """Return the files of all loaded modules and of all frames on the call stack.
 
-    Any of these files may have passed a function to the step, as a DAG file does.
+    Any of these files may contain code that the step runs. For example, an Airflow DAG file may pass a function to the
+    step.
     """
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(caller)]
     return {
@@ -118,10 +120,10 @@ def _list_running_files(caller: FrameType) -> set[str]:
 
 
 def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
-    """List the caller's file and the project files above it on the stack, up to the first module-level frame.
+    """List the project's files on the call stack, from the calling frame outward to the first module-level frame.
 
-    An entry of `None` stands for code that has no file. Unless `past_libraries` is set, the list ends at the first
-    library frame.
+    The list ends early at the first frame in a library, unless `past_libraries` is set. It also ends at code that has
+    no file, which is listed as `None`.
     """
     files: list[Path | None] = []
     package = find_code_root(Path(str(caller.f_globals.get("__file__"))))
@@ -144,9 +146,9 @@ def attach_step_source(
 ) -> tuple[StepRequest, CodeMeasurement]:
     """Return the step's request and code measurement with the step's source files added for code review.
 
-    The entry file is the nearest calling file that mentions every output, or else the outermost calling file. The
-    arguments are returned unchanged if that code has no file, can't be read, or may differ from the code that this
-    process loaded.
+    The source files are found by following imports from a starting file on the call stack. That is the nearest file
+    that mentions every output, or the outermost file if none does. Nothing is added if the code has no file, can't be
+    read, or may have been edited since this process loaded it.
     """
     files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in request.outputs}
     with contextlib.suppress(ConfigError, OSError):

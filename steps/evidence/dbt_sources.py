@@ -115,9 +115,10 @@ class DbtSources:
         return "/".join(_QUOTED_NAME.findall(resource.get_setting("asset_key")) or [*schema[:1], name])
 
     def get_node_file_lists(self, manifest: Mapping[str, Any], model: str) -> list[dict[str, str]] | None:
-        """Return the shared and model-specific file digests for a node of the dbt manifest.
+        """Return the digests of a dbt node's source files, as two mappings: shared files and the node's own files.
 
-        Return `None` if they omit a file that dbt compiles into the node.
+        The shared files are those that all models use. Return `None` if dbt's manifest shows that the node is compiled
+        from a file that is in neither mapping.
         """
         node = manifest["nodes"][model]
         file_lists = self.get_file_lists(
@@ -266,7 +267,10 @@ def _collect_settings(level: Any, names: list[str]) -> str:
 
 
 def _strip_docs_and_tests(entry: Any) -> dict[str, Any]:
-    """Return a dbt YAML entry without its documentation, its tests, and any columns listed only for them."""
+    """Return a dbt YAML entry without its documentation and tests.
+
+    A column is removed entirely if it has nothing but a name, documentation, and tests.
+    """
     code = {key: value for key, value in entry.items() if key not in _DOC_AND_TEST_KEYS and value is not None}
     for key in {"columns", "versions"} & code.keys():
         code[key] = [item for item in map(_strip_docs_and_tests, code[key]) if item.keys() != {"name"}]

@@ -43,9 +43,10 @@ class AttestationDevice(Protocol):
         ...
 
     def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
-        """Return attestation evidence that contains `nonce`.
+        """Return attestation evidence that contains the verifier's challenge, `nonce`.
 
-        A TPM also includes each secret in `wrapped` that it can unwrap.
+        `wrapped` lists encrypted secrets. If the device is a TPM, the evidence also includes each secret that it can
+        decrypt.
         """
         ...
 

@@ -88,7 +88,10 @@ class _WriteScanner:
         return list(self._writes)
 
     def enqueue_project_functions(self, value: object, owner: object) -> bool:
-        """Queue the project functions behind a callable for scanning, and return whether there are any."""
+        """Queue a callable, and each function that it wraps, to be scanned for calls that write data.
+
+        Only functions that are defined in the user's project are queued. Return whether there are any.
+        """
         project_functions = [
             pair for pair in iter_wrapped_functions(value, owner) if self._is_project_function(pair[0])
         ]

@@ -48,10 +48,11 @@ _hash_file_cached: Final = cache_until_changed(hash_file)
 
 
 class LoadedFileMonitor:
-    """A monitor that detects changes to the files that this process has loaded, starting from its creation.
+    """A monitor that detects changes to the files that this process has loaded, after the monitor was created.
 
-    A file is read only if its timestamps show that it was touched. An installed file is then compared with its
-    package's `RECORD`, and any other file with the digest that it had at the start.
+    A file is read only if its timestamps show that it was touched. A file of an installed package is then compared with
+    the hash in the package's `RECORD` file. Any other file is compared with the digest that it had when monitoring
+    began.
     """
 
     def __init__(self) -> None:
@@ -86,9 +87,10 @@ class LoadedFileMonitor:
 
 
 def require_code_unchanged(code: CodeMeasurement, monitor: LoadedFileMonitor | None) -> None:
-    """Raise `UnwritableError` if the code has changed since it was measured.
+    """Raise `UnwritableError` if a step's code has changed since it was measured.
 
-    Without `monitor`, check the code that is about to run. With `monitor`, check the code that has already run.
+    Before the step runs, pass `None` as `monitor` to check the code that is about to run. Afterward, pass the step's
+    `LoadedFileMonitor` to check the code that has run.
     """
     try:
         if changed_file := code.find_changed_file(after_run=monitor is not None):
@@ -125,10 +127,11 @@ def try_hash_file(path: str) -> bytes:
 def add_project_modules(
     code: CodeMeasurement, loaded_files: Iterable[str], cells: list[str]
 ) -> CodeMeasurement:
-    """Extend a code measurement with the project modules in `loaded_files` and the project files the code imports.
+    """Extend a code measurement to cover the project's modules outside the measured directory.
 
-    Files outside the code location are included. Imports are found by scanning the source, so a module that is imported
-    inside a function counts both before and after that function's first call.
+    It adds the project modules listed in `loaded_files`, and the project files that the code imports. Imports are found
+    by scanning the source. A module that is imported inside a function therefore counts even if the function hasn't
+    been called yet.
 
     Raises:
         `ConfigError`: if a file can't be read, or there are too many files.

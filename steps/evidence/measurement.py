@@ -1,8 +1,8 @@
-"""Hashes a process's code location, installed packages, and lock file, and reads its container image digest.
+"""Hashes a process's project code, installed packages, and lock file, and reads its container image digest.
 
-The image comes from `COMITY_IMAGE`. The measurement is evidence for trust tier 1 (software measured). It detects
-mix-ups and remote tampering, but doesn't protect against the machine's operator. docs/spec/evidence.md specifies the
-hashed lists and their encoding.
+The image digest comes from the `COMITY_IMAGE` environment variable. Together, these values are the evidence for trust
+tier 1 (software measured). They reveal mix-ups and remote tampering, but don't protect against the machine's operator.
+docs/spec/evidence.md specifies the hashed lists and their encoding.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ _TO_SPACES: Final = bytes.maketrans(_TOKEN_SEPARATORS, b" " * len(_TOKEN_SEPARAT
 
 @dataclass(frozen=True, slots=True)
 class CodeMeasurement:
-    """The hex digest and the number of the Python files that a code location may run.
+    """A measurement of a project's code: the hex digest of the Python files that may run, and their number.
 
-    `cells` is the digest of a notebook's cells, which count as one additional file. It is empty outside notebooks.
+    For a notebook, `cells` is the digest of its cells, which count as one additional file. Otherwise, `cells` is empty.
     """
 
     root: Path
@@ -132,10 +132,10 @@ class CodeMeasurement:
         )
 
     def find_changed_file(self, *, after_run: bool = False) -> str:
-        """Return a runnable file that was modified, added, or removed since the measurement, or an empty string.
+        """Return the path of a code file that was modified, added, or removed since the code was measured.
 
-        By default, check the files that may still run. With `after_run`, check only the files that may have run since
-        the measurement.
+        Return an empty string if there is none. By default, check the files that may still run. With `after_run`, check
+        only the files that may have run since the measurement.
 
         Raises:
             `ConfigError`: if a file can't be read, or there are too many files or bytes.
@@ -358,9 +358,10 @@ class _InstallDirectory:
             self.possibly_edited.add(name)
 
     def iter_edited_files(self) -> Iterator[tuple[str, str, bytes]]:
-        """Yield a measurement row for each flagged file whose content matches no `RECORD` entry.
+        """Yield the name and digest of each installed file whose content differs from its hash in pip's `RECORD`.
 
-        All entries are considered, because two distributions may own the same file.
+        Only the files that were flagged as possibly edited are hashed. Each is compared with the `RECORD` files of all
+        packages in the directory, because two packages may install the same file.
         """
         recorded = set(self.record_rows) if self.possibly_edited else set[str]()
         for name in filter(str.isprintable, self.possibly_edited):
@@ -543,9 +544,11 @@ def _resolve_folder(folder: str) -> str:
 def _hash_mentioned_files(
     root: Path, files: Mapping[str, Path], loaded: frozenset[str], tokens: set[bytes]
 ) -> dict[str, bytes]:
-    """Hash the unloaded files that may be read later because the code mentions them or they belong to dbt.
+    """Hash the code files that this process hasn't loaded yet but may read later.
 
-    `tokens` contains the tokens of the code hashed so far. The tokens of each newly hashed file are added to it.
+    A file may be read later if the code mentions its name, or if it belongs to a dbt project. `tokens` is the set of
+    identifier-like words in the code that has been hashed so far. The words of each newly hashed file are added to that
+    set, so indirect mentions are followed too.
     """
     remaining = {name: path for name, path in files.items() if name not in loaded}
     digests: dict[str, bytes] = {}
@@ -596,11 +599,13 @@ def _measure_distribution(info: Path, install_dir: _InstallDirectory) -> tuple[s
 
 
 def _hash_record_file(record: Path, info_name: str, install_dir: _InstallDirectory) -> bytes:
-    """Return the SHA-256 of the `RECORD` rows that depend on neither the install location nor the installer.
+    """Hash the `RECORD` file of an installed package, so that the hash is the same for every installation of it.
 
-    Rows outside the site directory are skipped because they are scripts, which contain their interpreter's path.
-    Bytecode is skipped because it has no digest. In the `.dist-info` directory, only the metadata and the entry points
-    come from the package itself.
+    Rows that depend on the install location or the installer are skipped:
+
+    - Scripts outside `site-packages`, which contain their interpreter's path.
+    - Bytecode, for which `RECORD` has no digest.
+    - Files in the `.dist-info` directory, except for the package's own metadata and entry points.
     """
     size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:

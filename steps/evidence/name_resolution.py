@@ -17,9 +17,9 @@ _DEPTH_MAX: Final = 8
 
 
 class NameResolver:
-    """A best-effort static resolver for the names in a piece of Python code.
+    """A best-effort resolver that finds what the names in Python code refer to, without running the code.
 
-    An instance may be represented by its class.
+    A name that refers to an object may resolve to that object's class instead.
     """
 
     def __init__(self, values: dict[str, Any], nodes: Sequence[ast.AST] = ()) -> None:
@@ -81,7 +81,11 @@ class NameResolver:
                 return None
 
     def describe_origin(self, node: ast.expr) -> str:
-        """Return a string with an expression's source, the call or annotation that defines it, and its type."""
+        """Return a string that describes where an expression's value comes from.
+
+        The string contains the expression's source code, the call or annotation that defines the value, and the value's
+        type.
+        """
         expressions = [node, self._assignments.get(getattr(node, "id", ""), node)]
         descriptions = [
             ast.unparse(part.func if isinstance(part, ast.Call) else part) for part in expressions
@@ -107,9 +111,10 @@ class NameResolver:
 
 
 def _get_static_attribute(owner: Any, name: str) -> Any:
-    """Get an attribute without running properties, or else return the class in the attribute's annotation.
+    """Return an object's attribute without running any property code.
 
-    Annotations are how the fields of a resource are identified.
+    If the attribute has no value, return the class in its type annotation. For example, the fields of a Dagster
+    resource can be identified only by their annotations.
     """
     if owner is None:
         return None

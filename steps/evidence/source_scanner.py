@@ -130,7 +130,11 @@ def scan_file(path: str) -> ScannedFile:
 
 
 def extract_strings(scanned_file: ScannedFile, code: str) -> list[str]:
-    """Return the original string literals behind the numbered placeholders in a fragment of `scanned_file.code`."""
+    """Return the string literals that occur in a fragment of a scanned file's code.
+
+    Scanning replaces each literal in `ScannedFile.code` with a numbered placeholder, and this function looks up the
+    original strings.
+    """
     return [
         scanned_file.strings[int(at)]
         for at in re.findall(r'"(\d+)f?"', code)

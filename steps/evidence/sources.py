@@ -77,9 +77,9 @@ def attach_sources(
 
 
 class ProjectCode:
-    """A static index of the project's code around an entry file, which governs definitions or runs a step.
+    """An index of a project's source files and their imports, built without running any code.
 
-    Each file is read only once.
+    The index starts from an entry file, which either calls `govern` or runs a step. Each file is read only once.
 
     Raises:
         `ConfigError`: from any method, if a file can't be read or there are too many files.
@@ -156,7 +156,11 @@ class ProjectCode:
     def _is_importing_helper_code(
         self, path: str, edge: tuple[str, str, str], importing_files: set[str]
     ) -> bool:
-        """Check whether `importing_files` may use more from an imported file than its assets and other definitions."""
+        """Check whether an import may be used for helper code, rather than only for Dagster definitions.
+
+        Definitions are assets, jobs, checks, sensors, and schedules. If the import refers to a whole module, the code
+        in `importing_files` is searched for uses of the module's other names.
+        """
         (target, name, alias), defined = edge, self._find_definition_names(edge[0])
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.get_scanned_file(path).code
@@ -201,9 +205,10 @@ class ProjectCode:
         )
 
     def build_source(self, roots: Iterable[str]) -> AssetSource:
-        """Build an asset's source from `roots`, with one list for the shared files and one for each other file.
+        """List an asset's source files for code review, starting from the files in `roots` and following imports.
 
-        Separate lists mean that a launch of many assets includes each file only once.
+        The result has one list for the files that all assets share, and a separate list for each other file. When many
+        assets are launched together, each file then has to be included only once.
         """
         files = self.collect_dependencies(roots)
         while registering_files := [
@@ -221,7 +226,10 @@ class ProjectCode:
 
     @cached_property
     def _registries_by_file(self) -> dict[str, set[str]]:
-        """A mapping from each file that may register code when imported to the files that may store that code."""
+        """For each file that may add code to a registry when it is imported, the files that may hold that registry.
+
+        For example, a file may use an imported decorator that stores the decorated function.
+        """
         find_registries = cache(self._find_registry_files)
         registries: dict[str, set[str]] = {}
         for path in self.reachable - self.shared_files:

@@ -116,7 +116,8 @@ def find_asset_sources(
 class _AssetProducer:
     """A piece of code in a checkout that may produce assets.
 
-    `names` contains the asset names that it declares, without prefixes. An empty string stands for computed names.
+    `names` contains the asset names that the code declares, without prefixes. It includes an empty string if some names
+    are computed at runtime.
     """
 
     code: ProjectCode
@@ -144,9 +145,10 @@ class _AssetProducer:
         )
 
     def mentions_name_part(self, part: str) -> bool:
-        """Check whether the code contains a segment of an asset name, as a top-level name or in a string.
+        """Check whether this code mentions one slash-separated segment of an asset name.
 
-        Placeholders in a string match any text.
+        The segment may occur as a top-level Python name or in a string. A format placeholder in a string, such as
+        `{name}` or `%s`, matches any text.
         """
         scanned_files = [
             self.code.get_scanned_file(path)
@@ -198,9 +200,10 @@ def _iter_dbt_models(
 def _find_matching_models(
     models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted_files: set[str]
 ) -> list[CheckoutSource]:
-    """Return the dbt models that match an asset name pattern or are defined in one of `hinted_files`.
+    """Return the dbt models that match an asset name pattern, or that are defined in one of `hinted_files`.
 
-    The files matter because a `dagster-dbt` translator can give a model any asset name.
+    Matching by file is needed because `dagster-dbt` can give a model an asset name that is unrelated to the model's
+    name.
     """
     last = split_asset_name(pattern)[-1]
     names = {last, re.sub(r"_v\d+$", "", last)}
@@ -218,7 +221,10 @@ def _find_matching_models(
 
 
 def _find_producers(candidates: Sequence[_AssetProducer], pattern: str) -> list[_AssetProducer]:
-    """Return the candidates that declare a matching asset name, or else those that may compute it at runtime."""
+    """Return the pieces of code that may produce an asset whose name matches a pattern.
+
+    Code that declares a matching name is preferred. Otherwise, return the code that may compute such a name at runtime.
+    """
     parts = [part for part in split_asset_name(pattern) if "*" not in part]
     declaring = [
         producer

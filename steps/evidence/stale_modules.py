@@ -28,9 +28,10 @@ _READ_ONLY_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", 
 
 
 def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) -> bool:
-    """Check whether a module, given by its globals, was loaded from source that differs from its current file.
+    """Check whether a module's source file has been edited since the module was loaded.
 
-    Return `if_in_doubt` if a difference may have a cause other than an edit, such as a tool that rewrites code.
+    The module is given by its globals. Some differences can have another cause, such as a tool that rewrites code on
+    import. If only such differences are found, return the value of the `if_in_doubt` argument.
     """
     if not if_in_doubt and type(module_globals.get("__loader__")) is not SourceFileLoader:
         return False
@@ -46,9 +47,9 @@ def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) 
 def _iter_differences(
     module_globals: Mapping[str, object], tree: ast.Module, module: CodeType
 ) -> Iterator[bool]:
-    """Yield a flag for each difference between a loaded module and its current source.
+    """Yield a boolean for each difference between a loaded module and its current source file.
 
-    The flag is true if an edit is the only usual explanation for the difference.
+    The value is `True` if the difference almost certainly comes from an edit, and `False` if it may have another cause.
     """
     source_code_objects = [module]
     for code in source_code_objects:
@@ -86,9 +87,10 @@ def _collect_loaded_code(module_globals: Mapping[str, object]) -> set[CodeType]:
 
 
 def _get_nested_values(value: object, module_name: object) -> Iterable[object]:
-    """Return the members of a class defined in `module_name`, or the function that a decorator wraps.
+    """Return the objects inside a value that may contain more of a module's functions.
 
-    None of the value's own code is run.
+    For a class that is defined in the module `module_name`, these are its members. For a decorated function, this is
+    the wrapped function. None of the value's own code is run.
     """
     if issubclass(type(value), type):
         return vars(value).values() if vars(value).get("__module__") == module_name else ()

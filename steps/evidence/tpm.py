@@ -151,9 +151,10 @@ class TpmConnection:
         return response[10:]
 
     def flush_orphaned_handles(self, code: int) -> bool:
-        """Flush leftover swtpm handles if `code` means out of memory, and return whether there were any.
+        """Free objects that a killed process left in the swtpm emulator, if the TPM has run out of memory.
 
-        The handles were left by a killed process. Flushing them is safe, because swtpm is serving only this connection.
+        `code` is the TPM's error code. Return whether any objects were freed. Freeing them is safe, because swtpm is
+        serving only this connection.
         """
         if code not in OUT_OF_MEMORY_CODES or not self.path.is_socket():
             return False
@@ -226,9 +227,11 @@ class TpmConnection:
     def unwrap_secret(
         self, key: int, endorsement_key: int, wrapped: bytes, *, is_high_range: bool
     ) -> bytes | None:
-        """Decrypt a wrapped secret with `ActivateCredential`, or return `None` if the TPM rejects the secret.
+        """Decrypt a secret with the TPM's `ActivateCredential` command, or return `None` if the TPM rejects it.
 
-        An endorsement key in the high NV index range accepts an empty password. Other keys need a policy session.
+        The command must be authorized to use the TPM's endorsement key. If `is_high_range` is true, the key's
+        certificate is in the high range of nonvolatile (NV) indexes, and an empty password is enough. Otherwise, a
+        policy session is started.
         """
         with ExitStack() as session_cleanup:
             session = PASSWORD
@@ -301,9 +304,10 @@ def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
 
 
 def _read_certificate(file: Path) -> tuple[int, bytes]:
-    """Read an endorsement certificate that was obtained from the TPM manufacturer.
+    """Read a file with a TPM's endorsement certificate, which was obtained from the TPM's manufacturer.
 
-    Return the NV index whose key template matches the certificate's key, and the certificate in DER format.
+    Return the TPM's standard nonvolatile (NV) storage index for that type of key (RSA or P-256), and the certificate in
+    DER format.
     """
     try:
         with file.open("rb") as stream:

@@ -1,11 +1,12 @@
 """Runs the command for `comity exec`, forwards signals to it, and waits for the processes it leaves running.
 
-A shell waits neither for `make &` nor for the `tee` in `make > >(tee FILE)`. If such a process is still writing, an
-output that is read immediately would be incomplete.
+A shell doesn't wait for `make &`, or for the `tee` in `make > >(tee FILE)`. If such a process is still writing, an
+output that is read immediately would be incomplete. There are two ways to wait for these processes:
 
-On Linux, this process adopts orphaned descendants and waits for those in its own session, which excludes daemons. On
-other systems, or if this process already has other children, all of the command's processes inherit one end of a pipe.
-They have all exited when that end is closed everywhere.
+- On Linux, `comity exec` becomes the parent of its orphaned descendants. It waits for those in its own session, which
+  excludes daemons.
+- On other systems, or if `comity exec` already has other children, every process of the command inherits one end of a
+  pipe. The wait is over when all of them have closed it by exiting.
 """
 
 from __future__ import annotations
@@ -152,8 +153,8 @@ def _wait_for_exit(
 ) -> int:
     """Wait for a command to exit, and return its exit status.
 
-    Adopted processes that exit first are reaped. Otherwise, a command that waits for one of them to disappear would
-    wait forever.
+    While waiting, reap any of the command's orphaned descendants that have become children of this process and have
+    exited. Otherwise they would remain as zombies, and a command that waits for one of them to disappear would hang.
     """
     while process.poll() is None:
         if is_subreaper:
@@ -195,10 +196,10 @@ class _SignalForwarder:
             self._forward_signal(process, signum)
 
     def wait_for_signal(self) -> None:
-        """Block until at least one signal has arrived since the previous call.
+        """Block until at least one signal, such as `SIGCHLD`, has arrived since the previous call.
 
-        This avoids a blocking wait for the child, because a signal that arrived just before such a wait wouldn't be
-        handled until the wait returned.
+        Use this method instead of blocking until the child process exits. A signal that arrived just before such a
+        blocking call wouldn't be handled until the call returned.
         """
         select.select([self.wakeup_fd], [], [])
         os.read(self.wakeup_fd, _WAKEUP_READ_BYTES)

@@ -116,11 +116,11 @@ def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[di
 
 
 def is_current_interpreter(program: Path) -> bool:
-    """Check whether a program is the running Python interpreter, and so can import the same distributions.
+    """Check whether a program is the running Python interpreter, and so can import the same packages.
 
-    The directories must match too, because a virtual environment's interpreter is a symlink to an interpreter that
-    other environments share. So must their parent directories, where Python looks for its environment. A symlink to an
-    entire environment still counts as the same interpreter.
+    Comparing the executables isn't enough, because different virtual environments link to the same executable. The
+    directory that contains each executable must match too, and so must its parent, where Python looks for its
+    environment. Symlinks are resolved, so a symlink to an entire environment still counts as the same interpreter.
     """
     interpreter = Path(sys.executable)
     pairs = (

@@ -139,7 +139,10 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
 
 
 def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
-    """Raise `ConfigError` if an asset name is invalid, or if a file's records show that it is another asset."""
+    """Check the assets in an intent file, and raise `ConfigError` if a name is invalid or doesn't match its file.
+
+    A name doesn't match if the records that are stored next to the file belong to a different asset or partition.
+    """
     governed = read_governed_assets(find_configured_node(plan.home))
     for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
         for name, entry in files.items():
@@ -394,7 +397,7 @@ class _ProcessRunner:
     ) -> dict[str, str]:
         """Verify the inputs, copy them to the work directory, and return environment variables with their paths.
 
-        `get_work_folder` takes a flag that says whether the input is sealed.
+        The callback `get_work_folder` returns the work directory to use, given whether an input is sealed.
         """
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
@@ -538,7 +541,8 @@ class _CommandOutput:
     def _build_missing_output_cause(self, asset: str) -> CodedReason:
         """Build the cause for an output that the command didn't write.
 
-        The message also helps if the command wrote directly to the destination in `file`.
+        The message says which path the command must write to, in case it wrote directly to the output's final location
+        instead.
         """
         message = (
             f"The command did not write {asset}. It must write to the path in the environment variable"

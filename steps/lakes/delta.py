@@ -202,7 +202,11 @@ def get_storage_handler(table: Any, options: Mapping[str, str] | None = None) ->
 
 
 def iter_log_actions(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
-    """Yield the name and the schema and file actions of each Delta commit and checkpoint file, oldest first."""
+    """Yield each commit and checkpoint file in a Delta log, oldest first, as a pair of its name and its actions.
+
+    The actions are grouped by kind. Only schema changes (`metaData`) and file changes (`add`, `remove`, and `cdc`) are
+    included.
+    """
     file_infos = store.get_file_info_selector(
         import_module("pyarrow.fs").FileSelector(DELTA_LOG_DIR, recursive=True)
     )

@@ -1,7 +1,7 @@
-"""Checks values that are visible only in a Delta or Iceberg table's files against a permit.
+"""Checks a permit against data that is in a Delta or Iceberg table's files but that queries don't show.
 
-These values are in dropped columns, renamed columns, and directory names. A materialization record hashes the files, so
-the permit applies to these columns like any others.
+Such data is found in dropped columns, under the former names of renamed columns, and in directory names. A
+materialization record hashes the whole files, so the permit applies to this data just as it does to visible columns.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Finds and deletes abandoned files and files that only old snapshots of a Delta or Iceberg table need.
+"""Finds and deletes the files that a Delta or Iceberg table no longer needs.
 
-The libraries' own cleanup isn't suitable. pyiceberg doesn't delete files, and a full `VACUUM` also deletes tables in
-subdirectories and the files of a writer that hasn't committed yet.
+These are abandoned files, and files that belong only to old snapshots. The libraries' own cleanup isn't suitable.
+pyiceberg doesn't delete files at all. Delta's full `VACUUM` deletes too much: it includes tables in subdirectories, and
+the files of a writer that hasn't committed yet.
 """
 
 from __future__ import annotations
@@ -100,8 +101,8 @@ class TableHistory(ABC):
         With this order, a retry after an interruption can still find the remaining files.
 
         Raises:
-            `ConfigError`: if a current file isn't in the directory listing, because any listed file could then be that
-                file under another name.
+            `ConfigError`: if a file that the table still needs isn't in the directory listing. The file might be listed
+                under another name, so nothing is safe to delete.
         """
         unlisted = sorted(self.find_needed_files().difference(self.modified_times))
         if missing := list(filter(self.lake.is_file_missing, unlisted)):
@@ -158,7 +159,7 @@ class TableHistory(ABC):
         return obsolete_files
 
     def find_old_external_files(self) -> list[str]:
-        """Return the old files that exist outside the table's directory, to which only old snapshots refer."""
+        """Return the files of old snapshots that still exist but are stored outside the table's directory."""
         listed_paths = set(map(self._normalize_for_comparison, self.modified_times))
         links = [(self._folder / name).resolve() for name in self.excluded_paths] if self._folder else []
         names = (

@@ -65,9 +65,10 @@ def guard_key_conversion(key: PartitionKey, name: str, schema: Any) -> Generator
 
 
 def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> Any:
-    """Return the rows that belong to a partition, comparing values in the types of the table's schema.
+    """Return the rows that belong to a partition of a Delta or Iceberg table.
 
-    A partition column that can't be compared reliably doesn't exclude any rows.
+    Values are converted to the table's column types before they are compared with the partition key. If a partition
+    column's values can't be compared reliably, that column is ignored.
     """
     # Polars exports strings as views, which Arrow's `take` doesn't support.
     rows = rows.cast(pa.schema(normalize_fields(rows.schema)))

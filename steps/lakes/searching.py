@@ -33,12 +33,12 @@ _METADATA_FILE: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class WithheldDataFinding:
-    """A file that contains withheld data.
+    """A file of a Delta or Iceberg table that contains withheld data.
 
     Attributes:
-        columns: the affected columns. Empty if the file only retains deleted rows, which a row filter may have to
-            exclude.
-        remedy: how to remove the data. For a current file, this is the statement that rewrites the file.
+        columns: the affected columns. It is empty if the only problem is that the file still contains deleted rows,
+            which a row filter might not allow.
+        remedy: how to remove the data. If the current snapshot uses the file, this is a statement that rewrites it.
     """
 
     file: str
@@ -144,9 +144,10 @@ class WithheldDataSearch:
         )
 
     def _build_rewrite_remedy(self, disallowed: Sequence[FileColumn]) -> str:
-        """Return the instructions for rewriting a current file that contains disallowed columns.
+        """Return instructions for rewriting a data file that is still in use and contains disallowed columns.
 
-        A column is cleared only if the table's readers can see values in it that aren't permitted.
+        The suggested statement sets a column to null only if queries on the table can see values in it that aren't
+        permitted.
         """
         lake, columns_to_clear, prefix = self.history.lake, set[str](), ""
         for column in (column for column in disallowed if column.current_name):

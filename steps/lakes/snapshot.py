@@ -42,7 +42,8 @@ _NULL_PARTITION_VALUES: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
 class TableFile:
     """A file of a Delta or Iceberg table.
 
-    `cache_key` changes with the file's name and size and, on a local disk, with every write.
+    `cache_key` identifies the file in the cache of file hashes. It changes whenever the file's name or size changes.
+    For a file on a local disk, it also changes with every write.
     """
 
     name: str
@@ -69,11 +70,16 @@ class DataFile:
 
 @dataclass(frozen=True, slots=True)
 class FileColumn:
-    """One column of one data file, including deleted rows, under one of the column's current or former names.
+    """One column as it is physically stored in a data file of a Delta or Iceberg table, including deleted rows.
+
+    The column's `name` may be its current name or a former one. `origin` says which kind of column it is:
+
+    - `shown`: a current column.
+    - `alias`: a former name of a column, a directory name, or a column that the writing library uses internally.
+    - `dropped`: a dropped column.
+    - `unnamed`: a dropped column whose name is no longer known.
 
     Attributes:
-        origin: `shown` for a current column. `alias` for a former name, a directory name, or a writer's internal
-            column. `dropped` for a dropped column, or `unnamed` if its name is also lost.
         current_name: the column's name in the table's schema, or an empty string if it isn't in the schema.
     """
 
@@ -92,8 +98,9 @@ class LakeSnapshot(ABC):
     Attributes:
         name: a phrase that identifies the table in messages.
         schema: the table's columns, as an Arrow schema.
-        fields: the serialized description of each column that goes into the digest.
-        file_selector: the part of `where` that can be used to select files.
+        fields: a serialized description of each column, for use in the snapshot's digest.
+        where: the filter that selects the partition, which is empty for the whole table.
+        file_selector: the part of that filter that can be used to select whole files.
         other_snapshots: the IDs of snapshots that have never been current, such as those on a branch.
     """
 
@@ -131,9 +138,10 @@ class LakeSnapshot(ABC):
 
     @abstractmethod
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        """Return the current name of a data file's field, and the names that the field had in that file.
+        """Return a stored column's current name in the table, and the names it had when its data file was written.
 
-        The current name is empty if the field isn't in the table's schema.
+        The two differ if the column has been renamed. The current name is empty if the column isn't in the table's
+        schema.
         """
 
     @abstractmethod

@@ -1,8 +1,8 @@
 """Checks appends, merges, and compactions of Delta and Iceberg tables against the permit.
 
-Existing rows are checked before the write, and new files after it. An append neither hashes nor reads the existing
-files if the previous record covers exactly those files. That record's media type contains tags that identify the
-restrictions that its rows and files satisfied.
+Existing rows are checked before the write, and new files after it. An append doesn't have to read or hash the existing
+files if the table's previous materialization record covers exactly those files. To show which restrictions the files
+already satisfy, each record stores hashes of its restrictions as parameters of its media type.
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ class WriteMode:
 class LakeOutput:
     """The permit checks for one partition of a Delta or Iceberg output that a step has started to write.
 
-    Several sibling partitions may be written from one shared value, from which `where` selects this partition's rows.
-    Methods raise `UnwritableError` if a check fails.
+    A step may return one value that contains the rows of several partitions. The filter `where` then selects this
+    partition's rows from that value. Methods raise `UnwritableError` if a check fails.
     """
 
     def __init__(
@@ -166,9 +166,10 @@ class LakeOutput:
 
     @redact_errors
     def require_no_flagged_existing_rows(self, unrestricted_value: Any) -> None:
-        """Check that a merge doesn't filter out a flagged row whose key already exists in the table.
+        """Reject a merge if the permit filters out a new row because of a flag, and its key is already in the table.
 
-        Otherwise the existing version of the row would remain, as if it had never been flagged.
+        A permit can require that rows be removed if a flag column is set. If such a row were only left out of the
+        merge, its old version would remain in the table, as if it had never been flagged.
         """
         lake, keys = self._snapshot_before, list(self._mode.merge_on) if self._mode else []
         flags = [
@@ -228,9 +229,9 @@ class LakeOutput:
         return value
 
     def verify_after_write(self, summary: ValueSummary, lake: LakeSnapshot | None = None) -> MeasuredVersion:
-        """Check a completed write against the permit, and return the measurement of the table's new content.
+        """Check a completed write against the permit, and return the table's new digest and row count.
 
-        Use the snapshot `lake`, or the latest snapshot by default. Only the new files are hashed and read.
+        The snapshot to check is passed as `lake`, and defaults to the latest. Only the new files are hashed and read.
         """
         if self._output.location is not None and self._output.requires_inspection:
             check_declared_location_if_written(self._output, summary, requires_inspection=False)
@@ -318,9 +319,10 @@ class LakeOutput:
 
     @redact_errors
     def validate_partition_rows(self, value: Any) -> None:
-        """Check before a write that at least one row is in the run's partitions, and that no group gets too small.
+        """Check, before a write, how the new rows are distributed among the partitions that the run writes.
 
-        A group can shrink when its rows are split across partitions.
+        At least one row must belong to one of those partitions. Each group must also still meet the permit's minimum
+        size after its rows are split across partitions.
         """
         if not self._where or get_table_kind_for_class(value.__class__) is None:
             return
@@ -383,7 +385,7 @@ class LakeOutput:
         )
 
     def _require_new_rows(self, lake: LakeSnapshot, summary: ValueSummary, content: MeasuredVersion) -> None:
-        """Check that, if the step produced rows, this partition or a sibling partition received some of them."""
+        """Raise an error if the step produced rows, but none of them arrived in the partitions that the step writes."""
         if summary.is_counted and not summary.rows:
             return
         # If the table wasn't inspected before the write, only the last record can show that nothing changed.
@@ -431,7 +433,10 @@ class LakeOutput:
         return before is not None and bool(lake.other_snapshots - before.other_snapshots)
 
     def _has_all_previous_fields(self, lake: LakeSnapshot) -> bool:
-        """Check whether the write kept all existing columns under the names with which their files were checked."""
+        """Check whether the table still has all of the columns that it had before the write, under the same names.
+
+        If it doesn't, the table's older files have to be checked against the permit again.
+        """
         return self._snapshot_before is None or set(self._snapshot_before.fields) <= set(lake.fields)
 
     def _require_hidden_data_permitted(self, lake: LakeSnapshot, files: Collection[DataFile]) -> None:
@@ -496,7 +501,11 @@ class LakeOutput:
         return verify_stored_table(measurement, view or lake.as_table_view(lake.files), output, summary)
 
     def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, has_same_restrictions: bool) -> None:
-        """Check that existing rows satisfy the permit, or are a compaction of a version with the same restrictions."""
+        """Check that the rows that are already in the table satisfy the permit.
+
+        Rows that fail the check are still accepted if the table was only compacted since a recorded version that had
+        the same restrictions.
+        """
         try:
             self._check_all_rows(UNBOUND, lake)
         except UnwritableError:
@@ -505,9 +514,10 @@ class LakeOutput:
                 raise
 
     def _was_compacted(self, lake: LakeSnapshot) -> bool:
-        """Check whether the table has the same rows as an earlier snapshot that matches the latest record.
+        """Check whether the table has only been compacted since its latest materialization record.
 
-        This is needed because not every obligation can be verified from the rows alone.
+        That is the case if an earlier snapshot matches the record and has the same rows as the table has now. The
+        record then vouches for the rows, which matters because some obligations can't be verified by inspecting rows.
         """
         rows, hashes = lake.count_rows(lake.files), dict(self._hashes)
         # Earlier snapshots may have expired.
@@ -527,10 +537,10 @@ class LakeOutput:
     def _require_same_pseudonym_keys(
         self, previous: ReadResponse, *, require_recorded_keys: bool = False
     ) -> None:
-        """Raise `UnwritableError` if new pseudonyms would use a different key than the previous record lists.
+        """Raise `UnwritableError` if new rows would be pseudonymized with a different key than the existing rows.
 
-        One set of keys must contain the other. A record that lists no keys passes, unless `require_recorded_keys` is
-        set.
+        The keys of this write are compared with those in the table's previous record, and one set must contain the
+        other. If the record lists no keys, the check passes unless `require_recorded_keys` is set.
         """
         current_keys, previous_keys = (
             self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids(),
@@ -551,7 +561,10 @@ class LakeOutput:
             )
 
     def _compute_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """Return a media type parameter with a hash of the permit's restrictions, including filter list entries."""
+        """Return a hash of the permit's restrictions, formatted as a parameter to append to a record's media type.
+
+        The hash also covers the entries of the permit's filter lists.
+        """
         permitted = self._output.permitted
         allowed = find_allowed_columns(lake.schema.names, permitted, fold_case)
         obligations = sorted(
@@ -577,10 +590,10 @@ class LakeOutput:
         return f"; met={hashing.digest()[:_TAG_HASH_BYTES].hex()}"
 
     def _compute_file_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """Return the media type parameter that hashes the restrictions on the table's files.
+        """Return a hash of the restrictions on the table's files, as a parameter for a record's media type.
 
-        It is separate from `_compute_restrictions_tag`, because files can contain columns that aren't in the schema.
-        Records written by older Comity releases don't have this parameter.
+        This hash is separate from the one that `_compute_restrictions_tag` returns for visible rows, because files can
+        contain columns that aren't in the schema. Records written by older Comity releases don't have this parameter.
         """
         permitted = self._output.permitted
         tag_inputs = [

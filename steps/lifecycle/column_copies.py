@@ -1,8 +1,11 @@
 """Detects output columns that are copies of classified input columns.
 
-It compares a step's outputs with the inputs that Comity loaded for the step. It determines which copies need a second
-decision, warns about copies, and rejects columns that mix classified values with other values. No table library is
-imported unless an input has a classified column. The node receives only column names, and never a value or a hash.
+A column is classified if it has a class, such as `personal`. This module compares a step's outputs with the inputs that
+Comity loaded for the step. It warns about copies, and determines which of them require the members to vote on the step
+again. It also rejects columns that mix classified values with other values.
+
+No table library is imported unless an input has a classified column. The node receives only column names, and never a
+value or a hash.
 """
 
 from __future__ import annotations
@@ -75,7 +78,10 @@ class ColumnCopyDetector:
         return self._compared.is_in_inputs if self._are_inputs_recorded else bool(self._compared.classes)
 
     def track_input(self, asset: str, value: object, part: object) -> None:
-        """Remember the values of a loaded input for later comparison, unless the same `part` was already loaded."""
+        """Remember the values of a loaded input, so that outputs can later be checked for copies of them.
+
+        `part` identifies which piece of the input was loaded. Each piece is tracked only once.
+        """
         if not self.has_classified_inputs or (asset, part) in self._tracked_parts:
             return
         from comity.steps.enforcement.copy_matching import LoadedColumns
@@ -105,19 +111,22 @@ class ColumnCopyDetector:
         return list(self._loaded.columns.values()) if self._loaded else []
 
     def needs_comparison(self, asset: str) -> bool:
-        """Check whether an output must be scanned for copies because it could inherit a class from a loaded column."""
+        """Check whether an output must be scanned for columns that were copied from the step's inputs.
+
+        A scan is needed if a loaded input column has a class that a copy in this output would inherit.
+        """
         return bool(self._get_classified_sources(asset))
 
     def find_new_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """Return the copied columns in an output that need a second decision.
+        """Return the output's copied columns that require the members to vote on the step again.
 
-        These are permitted columns that contain classified values which the voters didn't take into account. A warning
-        is issued for each copy, for each column that may be a copy, and for each copy that a coalition's protocol
-        edition ignores.
+        Such a column is allowed by the permit, but contains classified values that the first vote didn't take into
+        account. A warning is issued for each definite or possible copy, including copies that a coalition ignores
+        because it uses an older protocol version.
 
         Raises:
-            `UnwritableError`: `column_copied`, if an unnamed index is a copy, a column's name is a classified value, or
-                a column mixes other values with values that the permit withholds or masks.
+            `UnwritableError`: with the cause `column_copied`, if an unnamed index is a copy, a column's name is a
+                classified value, or a column mixes withheld or masked values with other values.
         """
         from comity.steps.tables.column_values import UNNAMED_INDEX
 
@@ -138,10 +147,11 @@ class ColumnCopyDetector:
         return copies
 
     def _find_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """Find the permitted columns that copy an input column whose class or mask the voters didn't take into account.
+        """Find the output columns that copy a classified or masked input column without the vote accounting for it.
 
-        Known copies, doubtful matches, and columns that the policy lists as `plain` are excluded. Matches that have the
-        same column name and source name are merged.
+        Only columns that the permit allows are searched. The result omits copies that were already found, matches that
+        may be a coincidence, and columns that the policy exempts with `plain`. It has one entry for each pair of output
+        column name and input column name.
         """
         from comity.steps.enforcement.copy_matching import find_copied_columns
         from comity.steps.tables.column_values import UNNAMED_INDEX, iter_computed_columns
@@ -176,9 +186,10 @@ class ColumnCopyDetector:
             return sources
 
         def find_previously_copied_sources(name: str) -> list[InputColumn]:
-            """Return the input columns that recent runs copied in full into this column, unless voters considered them.
+            """Return the input columns that recent runs copied in full into the given output column.
 
-            This history is needed because a small table has too few values to reveal a copy.
+            An input column is omitted if the vote on this step already took it into account. Earlier runs are consulted
+            because a small table has too few values to reveal a copy.
             """
             whole = (copy for copy in self._compared.earlier if copy.is_whole)
             names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
@@ -203,10 +214,13 @@ class ColumnCopyDetector:
     def _build_copy_or_warn(
         self, asset: str, match: CopyMatch, classes: Sequence[ComparedClass]
     ) -> ColumnCopy | None:
-        """Convert a match between an input column and an output column to a copy with the classes that need a decision.
+        """Build a `ColumnCopy` for an output column that matches an input column, listing the classes it inherits.
 
-        Return `None`, possibly after a warning, if the policy lists the column as `plain`, if the match may be a
-        coincidence, or if all of the classes belong to coalitions whose protocol edition doesn't support copies.
+        In the following cases, return `None` instead, possibly after a warning:
+
+        - The policy exempts the column by listing it under `plain`.
+        - The match may be a coincidence.
+        - All of the classes belong to coalitions whose protocol version is too old to handle copied columns.
         """
         classes = [compared for compared in classes if _compute_exact_key(match.column) not in compared.plain]
         enforced_classes = sorted({compared.column_class for compared in classes if not compared.upgrade})
@@ -241,8 +255,8 @@ def _is_copy_source_candidate(
 ) -> bool:
     """Check whether outputs should be searched for copies of an input column.
 
-    A masking obligation identifies a column by name only, so it matches that name in every input. If some of the
-    columns with that name have a class, only those columns are candidates. Otherwise, all of them are.
+    A masking obligation identifies a column only by name, so it can match columns in several inputs. If some of those
+    columns have a class, only the columns with a class are searched for. Otherwise, all of them are.
     """
     same_name = [other for other in classified if fold_case(other.name) == fold_case(column.name)]
     with_class = [
@@ -252,7 +266,11 @@ def _is_copy_source_candidate(
 
 
 def _compute_matching_keys(name: str) -> set[str]:
-    """Return the hex lookup keys for a column's name, that name without a join suffix, and matching wildcards."""
+    """Return the short hex hashes through which a column name can match a class.
+
+    Records identify columns by hashes of their names. The result has hashes of the name itself, of the name without a
+    join suffix such as `_x`, and of the wildcard patterns that match.
+    """
     return {key.hex() for key in compute_matching_keys(escape_column_name(name))}
 
 
@@ -278,9 +296,12 @@ def _get_input_column_classes(asset: str, name: str, classes: Iterable[ComparedC
 def _iter_unevaluated_classes(
     name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
 ) -> Iterator[ComparedClass]:
-    """Yield the classes of a source column that the voters didn't consider for the output column `name`.
+    """Yield the classes that an output column would inherit by copying an input column, but that the vote missed.
 
-    `declared` lists the sources that the step declared for the output column.
+    Args:
+        name: The output column.
+        declared: The input columns from which the step declared that the output column is derived.
+        source: The input column that may have been copied.
     """
     voters_know_source = any(
         _compute_exact_key(source) in _compute_matching_keys(origin) for origin in (name, *declared)
@@ -300,14 +321,14 @@ def _iter_unevaluated_classes(
 def reject_mixed_columns(
     output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
 ) -> None:
-    """Reject a column that mixes classified and other values, if the permit withholds or masks the classified values.
+    """Reject an output column that is only partly copied from a column that the permit withholds or masks.
 
     Args:
-        by_source: Whether the permit refers to the values only by the source column's name, instead of the output
-            column's name.
+        by_source: Whether to look up the restriction in the permit under the input column's name. By default, the
+            output column's name is used.
 
     Raises:
-        `UnwritableError`: `column_copied`.
+        `UnwritableError`: with the cause `column_copied`.
     """
     for copy in copies:
         is_partial_copy = copy.asset == output.asset and not copy.is_whole

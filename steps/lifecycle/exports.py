@@ -67,9 +67,10 @@ class StepExports:
         self._uninspected: set[str] = set()
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
-        """Return a permitted output with the values that the local policy file exempts from the PII scan (`harmless`).
+        """Return a copy of an export's permit, updated with the settings in the project's local policy file.
 
-        If the output is exported without Comity inspecting it, the returned output allows every column instead.
+        The `harmless` setting lists values that the PII scan should ignore. For an export that Comity doesn't inspect,
+        the copy allows every column instead.
         """
         if output.export is None:
             return output
@@ -141,9 +142,10 @@ class StepExports:
         """Under a closed policy, warn if an asset that is not an export appears to send its data elsewhere.
 
         Args:
-            manager: The key of the asset's IO manager, if other parties may be able to read what it stores.
-            is_unread: Whether no other asset reads this asset. If another asset does, the files that are written may be
-                meant for that asset, so only uploads trigger a warning.
+            manager: The key of the asset's IO manager. Pass it only if other parties may be able to read what it
+                stores.
+            is_unread: Whether the asset has no downstream asset. If it has one, only uploads trigger a warning, because
+                local files may be written for the downstream asset.
         """
         if output.export is not None or output.asset in self._own_writes:
             return
@@ -183,11 +185,11 @@ class StepExports:
     def _find_unaccepted_writes(
         self, output: PermittedOutput, writes: Iterable[tuple[str, str]]
     ) -> tuple[str, str]:
-        """Find the direct writes that an asset's policy entry doesn't accept.
+        """Find the calls in an asset's code that write data directly and aren't listed in the policy's `own_writes`.
 
         Returns:
-            Their call sites as one string, and the `own_writes` line that would accept all of them. Both are empty if
-                there are no such writes.
+            The locations of those calls as one string, and the `own_writes` line that would accept all of them. Both
+                are empty if there are no such calls.
         """
         accepted = self._get_local_settings(output.asset).own_writes
         others = [(call, call_site) for call, call_site in writes if call not in accepted]
@@ -267,7 +269,10 @@ class StepExports:
         send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
-        """Report the columns of an asset that nothing reads, because its store may not expose them to Comity."""
+        """Report the column names of an output that no other asset reads, for use by `comity policy review`.
+
+        The names are taken from the step's result, because Comity may be unable to read them from the asset's store.
+        """
         name = AssetName.from_id(output.asset).path
         is_unread = any(spec.has_reader is False and spec.asset == name for spec in self._request.outputs)
         if is_unread and output.export is None and self.is_closed:
@@ -276,7 +281,11 @@ class StepExports:
                 self.report_columns(ReturnedColumns(output.asset, _list_column_names(value)))
 
     def warn_about_unreached_exports(self, outputs: Iterable[PermittedOutput]) -> None:
-        """After a step has stopped at an export without an allowlist, warn about the other exports that need one."""
+        """Warn about exports that also lack an allowlist, but that the step didn't reach before it stopped.
+
+        A step stops at the first export that has no allowlist, so the columns of the later ones haven't been reported
+        yet.
+        """
         unlisted = (output for output in outputs if output.has_allowlist and not output.columns)
         if names := sorted(
             {get_asset_path(output) for output in unlisted if output.asset not in self._reported_columns}
@@ -359,9 +368,10 @@ def build_audit_mode_export(response: StepResponse, name: str) -> PermittedOutpu
 def report_audit_mode_output(
     client: NodeClient, request: StepRequest, response: StepResponse, name: str, table: Callable[[], object]
 ) -> None:
-    """Report which columns of an audit-mode output look like PII and, for an export, report all of its columns.
+    """In audit mode, report to the node which columns of an output look like PII.
 
-    This function never stops the step, and never consumes a value that can be read only once.
+    If the output is an export, also report all of its columns. This function never stops the step, and never consumes a
+    value that can be read only once, such as a stream.
     """
     with contextlib.suppress(Exception):
         from comity.steps.tables.column_shapes import compute_column_shapes

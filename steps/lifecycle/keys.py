@@ -69,10 +69,10 @@ class Keyring:
         for_intermediates: bool = False,
         same_bytes_in: str | None = None,
     ) -> KeysByHeader:
-        """Request keys from the node, add them to `keys`, and return the keys that this request obtained.
+        """Request decryption keys from the node, add them to the keyring, and return the newly received keys.
 
-        `decision` is the decision that permits the read. Its permit is renewed if it expires while the step waits for a
-        writer. The other arguments are described in `KeysRequest`.
+        `decision` is the node's response that permits the read. If its permit expires while the step waits for an
+        asset's writer to provide a key, the permit is renewed. The other arguments are described in `KeysRequest`.
 
         Raises:
             `StepError`: if a key is refused, or a writer doesn't respond in time.

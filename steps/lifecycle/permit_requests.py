@@ -58,14 +58,15 @@ def request_decision(
 ) -> StepResponse:
     """Submit an intent, wait up to `wait_max_s` seconds for a decision, and return the node's last response.
 
-    The response is returned even if the step is refused or still undecided. The wait ends early if the step needs a
-    higher trust tier or, in a single-member coalition, fresh evidence, because waiting can't provide either.
+    The response is returned even if the step is refused or still undecided. The wait ends early if waiting can't help.
+    That is the case if the step needs a higher trust tier, or if a single-member coalition requires more recent
+    evidence about the step.
 
     Args:
         on_waiting: Called with the response, a description of what the step is waiting for, and the remaining seconds.
             It is called when the wait begins and whenever the description changes.
-        code: The directory of the step's code. If it is set, the node compares that project's rules with the rules in
-            force.
+        code: The directory of the step's code. If it is set, the node compares the policy files in that project with
+            the policy in force.
 
     Raises:
         `NodeError`: if the request to the node fails.

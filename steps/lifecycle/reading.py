@@ -33,9 +33,10 @@ def read_verified_version(
     A sealed version must still be passed to `decrypt_version`.
 
     Args:
-        client: Returns the node client. It is called only once there is a version to verify.
+        client: A function that returns the node client. It is called only once there is a version to verify.
         response: The decision for the reading step, or `None` for a read outside of any step.
-        to_check: Whether only a data check reads the version. A check may read a version that has failed a check.
+        to_check: Whether the version is read only to run a data quality check. Such a read is allowed even if the
+            version has failed an earlier check.
 
     Raises:
         `ReadRefused`: if the node accepts no version, or denies the request.
@@ -80,11 +81,11 @@ def read_verified_version(
 def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:
     """Return a verified version that is ready to parse, decrypting it if it is sealed.
 
-    The decrypted data is compared with the digest that the node verified. A reader that has no permit passes no
-    `get_key`.
+    The decrypted data is compared with the digest that the node verified. `get_key` is the function that looks up the
+    decryption key. A caller without a permit omits it, and so can't read a sealed version.
 
     Raises:
-        `StepError`: if the reader can't get a key.
+        `StepError`: if no key is available.
         `FileError`: if the file is truncated or has been modified.
     """
     if version.sealed is None:

@@ -39,13 +39,14 @@ def mark_errors_after_append(lifecycle: StepLifecycle) -> Generator[None]:
 class SavedOutput(InPlaceOutputWriter):
     """An output that the project's own code saves, possibly by appending it to older rows.
 
-    The step saves `value` after `OutputWriter.prepare_result` and before `check`.
+    The step calls `OutputWriter.prepare_result`, then saves the result in the `value` attribute, and then calls
+    `check`.
 
     Attributes:
         under_permit: The output paired with its permit, as set by `OutputWriter.apply_permit`.
         value_summary: A description of the value that the store received, or `None` if the step stored its data
             directly.
-        subjects: The data subjects in each partition of that value.
+        subjects: For each partition, the people whose data that value contains.
         appends: Whether the store is instructed to append the value to its older rows.
     """
 
@@ -116,7 +117,11 @@ class SavedOutput(InPlaceOutputWriter):
         }
 
     def _with_subjects_and_shared_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
-        """Return `content` with its data subjects and, if the uploaded file is the whole stored table, that file."""
+        """Add a partition's data subjects (the people in it) and shared file to the description of its content.
+
+        The shared file is the file that was uploaded to the node for partners. It is added only if it contains the
+        entire stored table.
+        """
         content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
         may_have_older_rows = content.media_type.endswith(OLDER_ROWS_SUFFIX) or (
             not content.media_type and self.may_have_older_rows()
@@ -126,11 +131,14 @@ class SavedOutput(InPlaceOutputWriter):
         return replace(content, shared=(sent.digest, sent.size))
 
     def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
-        """Return `content` marked with whether the store has kept rows from earlier runs.
+        """Return a partition's content description, marked with whether the store has kept rows from earlier runs.
 
-        `rows` is the number of stored rows in all partitions of this output. A single partition whose rows were counted
-        has older rows if the store contains more rows than it received. Otherwise, `may_have_older_rows` decides. A
-        lake table is returned unchanged, because its files already show whether it has older rows.
+        If the output has one partition and its rows were counted, older rows exist if the store contains more rows than
+        it received. In other cases, `may_have_older_rows` decides. A Delta or Iceberg table's description is returned
+        unchanged, because the table's files already show whether it has older rows.
+
+        Args:
+            rows: The number of stored rows in all partitions of this output.
         """
         saved_table = self.value_summary
         if content.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):

@@ -37,10 +37,12 @@ def build_second_intent_request(
     recorded: Collection[AssetPartitionKey],
     copies: list[ColumnCopy],
 ) -> StepRequest:
-    """Build the request for a step's second intent, listing the copied columns and only the unrecorded outputs.
+    """Build the request for a second vote on a step, after copies of classified columns were found in its output.
 
-    If an unrecorded output reads an output that the step has already recorded, the recorded version becomes an input.
-    `unrecorded` and `recorded` contain full asset IDs with partitions.
+    The request lists the copied columns, and only the outputs that haven't been recorded yet. If one of those outputs
+    reads an output that has been recorded, the recorded version becomes an input.
+
+    The `unrecorded` and `recorded` arguments identify outputs by full asset ID and partition.
     """
     slots = {*unrecorded, *(slot.strip_member() for slot in unrecorded)}
     outputs = [
@@ -66,10 +68,11 @@ def request_second_permit(
     unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
 ) -> StepResponse:
-    """Get a second permit for the unrecorded outputs, after the step found undeclared copies of classified columns.
+    """Get a second permit for a step's remaining outputs, after undeclared copies of classified columns are found.
 
-    Because the work started under the first permit, the second permit must have the same outputs, directory
-    (`get_output_folder`), and execution mode (`way`). It must also allow no additional column and drop no obligation.
+    The remaining outputs are those that haven't been recorded yet. Work on them started under the first permit, so the
+    second permit must have the same outputs, output directory, and execution mode. It must also allow no additional
+    column and drop no obligation.
 
     Raises:
         `StepError`: if no such permit is granted. The error lists the copied columns.
@@ -116,10 +119,10 @@ def request_second_permit(
 
 
 def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
-    """Check whether a new permit allows a column that `before` withheld, or drops or changes an obligation.
+    """Check whether a new permit may allow something that an earlier permit (`before`) didn't.
 
-    Even tightening an obligation counts as a change. However, a mask or a row filter may be extended to additional
-    columns or column keys.
+    That is the case if it allows a column that was withheld, or if it drops or changes an obligation. Even tightening
+    an obligation counts as a change. However, a mask or a row filter may be extended to additional columns.
     """
     from comity.steps.engines.lost_classes import split_column_keys
 

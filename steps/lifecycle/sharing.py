@@ -1,7 +1,8 @@
 """Uploads the file of a shared output to the node in chunks, before the version is recorded.
 
-The upload doesn't yet count as a copy for a partner. Because it comes first, partners never learn of a version whose
-file is still in transit, and a full quota leaves the previous version in place.
+The upload goes to this organization's own node, so it doesn't yet count as giving a partner a copy. Uploading before
+recording means that partners never learn of a version whose file is still in transit. It also means that the previous
+version remains in place if the node's storage quota is full.
 
 Spec: docs/spec/sharing.md.
 """
@@ -86,10 +87,12 @@ def upload_shared_file(
 ) -> tuple[str, int]:
     """Upload a shared output's file to the node, and return the digest and size to put in the version's record.
 
-    The result is `("", 0)` if the record shouldn't list a separate shared file.
+    The result is `("", 0)` if the record needs no separate entry for the shared file. That is the case if the share has
+    been stopped, or if the file is identical to the stored version.
 
     Args:
-        stored: The version's hashed content, if the uploaded file is the same file that the store contains.
+        stored: The stored version's digest and size. Pass it only if the uploaded file is the same file that the store
+            contains.
 
     Raises:
         `UnwritableError`: if the node doesn't accept the file, or the table can't be written as Parquet.

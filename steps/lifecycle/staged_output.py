@@ -28,12 +28,14 @@ from comity.steps.tables.formats import UnwritableError
 class StagedOutput(OutputWriter):
     """An output that is staged in one of Comity's stores, and committed only after it is recorded.
 
-    It takes one table for each partition, or the store's description of a table that the step wrote directly.
-    Partitions are staged in batches, and `record` continues with the later batches. Call `close` when you are done.
+    For each partition, the constructor takes either a table, or a reference to a table that the step wrote directly.
+    Partitions are staged in batches. Only the first batch is staged up front, and `record` stages the rest. Call
+    `close` when you are done.
 
     Attributes:
         remaining_permit: The part of the permit that still has to be applied, if the table already meets the rest.
-        kind: The kind of table that readers get if they don't request one. The default is the table's own kind.
+        kind: The table library, such as pandas, whose type readers get by default. If it is empty, they get the type
+            that was written.
         checks_whole_table: Whether a directly written table is checked in full, even if only a sample of it is kept.
     """
 
@@ -66,11 +68,13 @@ class StagedOutput(OutputWriter):
         self._stage_next_batch()
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
-        """Set a version's data to the permitted part of `table`, in the store's format, without writing anything.
+        """Apply the permit to a table, and keep the result on a new version in the store's format, ready to stage.
 
-        If the step directly wrote a table that violates the permit, the store either restricts the table or sets
-        `permit_violation` so that the table is rejected. A sampled run restricts a sample instead. With
-        `checks_whole_table`, the entire written table has to pass first.
+        Nothing is written yet. If the step wrote the table directly and it violates the permit, the store either
+        restricts the table, or sets `permit_violation` so that the table is rejected later.
+
+        In the `sampled` execution mode, only a sample of the rows is restricted and kept. If `checks_whole_table` is
+        set, a directly written table must still pass in full before it is sampled.
         """
         permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
@@ -105,10 +109,11 @@ class StagedOutput(OutputWriter):
         return bool(self._staged)
 
     def check(self) -> None:
-        """Check the staged versions, and set `problem` on each version that must not be committed.
+        """Check the staged versions, and set the `problem` attribute of each version that must not be committed.
 
-        `record` later discards such a version and raises its error. A version fails if its data violates the permit or
-        its declared columns. A failed blocking check, or a change to the code, fails every version in the batch.
+        A version fails if its data violates the permit or doesn't match its declared columns. Every version in the
+        batch fails if a blocking asset check has failed, or if the step's code has changed. The `record` method later
+        discards a failed version and raises its error.
         """
         versions.verify_staged_versions(self._storage, self._staged)
         try:

@@ -60,18 +60,21 @@ def start_outputs(
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
-    """Have the node record the start of `outputs`, and return its latest response and the started outputs.
+    """Have the node record that work on some outputs is starting.
 
-    The started outputs are keyed by asset and partition. If the permit has expired, the step resubmits its intent, but
-    not twice in a row. The new permit must allow the same outputs unchanged, in the same directory. Starts that were
-    recorded before the expiry remain valid, unless the intent is new.
+    If the permit has expired, the step resubmits its intent, but not twice in a row. The new permit must allow the same
+    outputs unchanged, in the same directory. If resubmitting yields a different intent, outputs that were already
+    started are started again.
 
     Args:
-        has_read: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
-            versions.
+        has_read: Whether the step has already read inputs. If so, a different intent is rejected, because it may list
+            newer versions of those inputs.
         is_continuation: Whether an earlier part of the step may already have started these outputs.
-        exchange_copy_assets: The assets in stores from which only Comity gives copies to partners.
-        sealing: The assets whose stores support sealing, and the keyring that unwraps their keys.
+        exchange_copy_assets: The assets that are written to a store from which only Comity copies data to partners.
+        sealing: The assets whose stores support sealing, and the keyring that decrypts their keys.
+
+    Returns:
+        The node's latest response, and the started outputs keyed by asset and partition.
 
     Raises:
         `StepError`: if the work may not start, or the node doesn't respond.
@@ -166,7 +169,8 @@ def _fetch_keys_and_lists(
 ) -> PermitValues | None:
     """Fetch the pseudonym keys and filter lists that the outputs need, or return `None` if they need none.
 
-    A step with several inputs always sends the request, because the node then also compares the inputs' pseudonym keys.
+    A step with several inputs contacts the node even if it needs none, so that the node can check that the inputs use
+    compatible pseudonym keys.
 
     Raises:
         `NodeError`: if the node lacks a key or a list, the inputs have pseudonyms that should be joinable but aren't,
@@ -209,7 +213,7 @@ def _resubmit_intent(client: RetryingClient, request: StepRequest, previous: Ste
 def wait_for_renewed_permit(
     client: RetryingClient, request: StepRequest, previous: StepResponse
 ) -> StepResponse:
-    """Wait for the new decision on an intent whose permit expired before its keys were provided.
+    """Wait for a new decision after a step's permit expired while the step was waiting for decryption keys.
 
     The node has already requested the new decision.
 
@@ -233,9 +237,10 @@ def wait_for_renewed_permit(
 def _permits_same_work(
     old: StepResponse, new: StepResponse, outputs: Sequence[PermittedOutput], *, has_read: bool
 ) -> bool:
-    """Check whether a new decision permits `outputs` unchanged and in the same location as the old decision.
+    """Check whether a new decision permits the given outputs unchanged, and in the same location as before.
 
-    `has_read` indicates that inputs were already read under `old`, in which case the intent must also be the same.
+    If the step has already read inputs under the old decision (`has_read`), both decisions must also be for the same
+    intent.
     """
     if has_read and new.intent != old.intent:
         # The new intent may list newer versions than the step read, and the record would then state a false lineage.
@@ -270,9 +275,10 @@ class StartedOutput:
         return self.permitted.asset in self.response.shared
 
     def upload_subject_index(self, measured: MeasuredVersion) -> MeasuredVersion:
-        """Upload a version's index of data subjects to the node, and return `measured` with a reference to the index.
+        """Upload the index of the people whose data a version contains (its data subjects) to the node.
 
-        Nothing is uploaded if there are no subjects or this is a dry run.
+        Return the version's description, `measured`, updated with a reference to the index. Nothing is uploaded if the
+        version has no data subjects, or in a dry run.
 
         Raises:
             `NodeError`: if the upload fails.

@@ -207,10 +207,11 @@ class StepLifecycle:
     # Inputs
 
     def should_verify_input(self, asset: str) -> bool:
-        """Check whether a declared input's content must be verified against its record before it is used.
+        """Check whether an input's content must be verified against its record before it is used.
 
-        The node lists governed inputs by their full IDs. A full ID that is not among the declared inputs belongs to
-        this organization's own asset, which the step declares without the member prefix.
+        Verification is required if the node's response lists the input as governed. The node uses full asset IDs, but a
+        step declares this organization's assets without the member prefix. A listed ID that matches no declared input
+        is therefore compared without its prefix.
         """
         asset, governed = escape_asset_name(asset), self.response.governed_inputs
         if governed is None or asset in governed:
@@ -222,11 +223,11 @@ class StepLifecycle:
         return set(map(escape_asset_name, {input_spec.asset for input_spec in self.request.inputs}))
 
     def read_input(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
-        """Return the verified, and if necessary decrypted, version of an input partition that the decision is based on.
+        """Read an input partition, verify that it is the version that the step's decision covers, and return it.
 
-        The node must accept the version's digest. A sealed version is decrypted only under a permit, or in a step that
-        only runs checks. In any other step, `ReadRefused` is raised. Errors from `reading.read_verified_version` and
-        `reading.decrypt_version` propagate.
+        The node verifies the version's digest. A sealed version is decrypted if the step has a permit, or if it only
+        runs data quality checks. In any other step, a sealed version raises `ReadRefused`. Errors from
+        `reading.read_verified_version` and `reading.decrypt_version` propagate.
         """
         version = read_verified_version(
             lambda: self.client, asset, partition, self.response, to_check=self._is_check_only
@@ -245,10 +246,11 @@ class StepLifecycle:
         return version
 
     def open_shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
-        """Start fetching a partner's shared asset from its writer's node, and return the asset as a readable input.
+        """Start fetching a partner's shared asset from the partner's node, and return the asset as a readable input.
 
-        The first byte range has already arrived when this method returns. If newer versions have replaced the permitted
-        version, and the step has neither read an input nor started, it requests a new permit.
+        The first bytes have already arrived when this method returns. The permitted version may have been replaced by
+        newer versions. In that case, a new permit is requested, provided that the step hasn't read an input or started
+        its work.
 
         Raises:
             `StepError`, `FileError`, `UnwritableError`: under the same conditions as `SharedInput.read_current`.
@@ -347,9 +349,10 @@ class StepLifecycle:
         return self._intermediate_key[1]
 
     def _fetch_keys(self, *extra_assets: str) -> None:
-        """Fetch the keys of all of the step's sealed inputs, and of `extra_assets`, in one request.
+        """Fetch the decryption keys for the step's sealed inputs, and for `extra_assets`, in one request.
 
-        A filter list that the node added as an input, and that the step didn't declare, needs no key.
+        Only inputs that the step declared are included. The node may add a filter list as an input, but the step needs
+        no key for it.
         """
         sealed = self.response.sealed_inputs
         declared = self._get_declared_inputs() if sealed else set[str]()
@@ -425,8 +428,8 @@ class StepLifecycle:
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """Return the part of the measured code that must not change while the step runs.
 
-        Unless the permit relies on code authorship or reviews, a step may write to a YAML or SQL file that its code
-        mentions.
+        If the permit depends on who wrote or reviewed the code, that is all of it. Otherwise, the extra files that were
+        listed for code review are left out, so that a step may write to a YAML or SQL file that its code mentions.
         """
         return code if self.response.holds_sources else replace(code, source_checks=())
 
@@ -456,18 +459,18 @@ class StepLifecycle:
             self.get_copy_detector().track_input(asset, value, part)
 
     def check_column_copies(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
-        """Scan an output for copies of the inputs' classified values, and request a new decision if any are found.
+        """Scan an output for copies of classified input columns, and request a new decision if any are found.
 
-        The new decision replaces `response`. An export's columns are reported to the node first, so that the policy
-        review has them even if the step is stopped.
+        The new decision replaces the `response` attribute. An export's columns are reported to the node before the
+        scan, so that `comity policy review` has them even if the step is stopped.
 
         Returns:
-            The value itself, or an equal replacement if the value can be read only once.
+            The output's value, or an equal replacement if the value can be read only once.
 
         Raises:
             `StepError`: if the new decision yields no permit, a broader permit, or a permit for different work.
-            `UnwritableError`: if the output can't be read, a column name or an unnamed index contains classified
-                values, or a column mixes other values with values that the permit withholds or masks.
+            `UnwritableError`: if the output can't be read, or if a column name or an unnamed index contains classified
+                values. Also if a column mixes withheld or masked values with other values.
         """
         detector = self._copy_detector
         specs = (
@@ -557,15 +560,17 @@ class StepLifecycle:
         return new_versions
 
     def record_in_place(self, new_versions: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
-        """Have the node record hashed versions of one asset whose data is already in its store.
+        """Have the node record new versions of one asset, whose data is already hashed and in its store.
 
-        `restricted` describes what Comity removed from the data. Source files are checked for changes only if the
-        permit relies on their authors or reviews (`holds_sources`).
+        If the permit depends on who wrote or reviewed the code, the step's source files are first checked for changes.
+        The data remains in the store even if this method fails.
+
+        Args:
+            restricted: What Comity removed from the data.
 
         Raises:
-            `StepError`: if a source file changed during the work, in which case nothing is recorded, or if the node
-                doesn't record a version, in which case the earlier versions may be recorded. In both cases, the data
-                remains in the store.
+            `StepError`: if a source file changed during the work, in which case nothing is recorded. Also if the node
+                doesn't record one of the versions, in which case the versions before it may have been recorded.
         """
         changed = (
             self._select_code_to_check(self.code).find_changed_source_file()

@@ -40,7 +40,15 @@ _BATCH_BYTES_THRESHOLD: Final = 1_048_576
 class NewVersion:
     """The state of a version that is being written to replace the previous version.
 
-    The step lifecycle fills in the fields as it proceeds, even if it ends with an error.
+    The fields are filled in as the write proceeds, even if it ends with an error. The `state` field has these values:
+
+    - `not_made`: the initial state.
+    - `unanswered`: the request to record the version is pending.
+    - `not_in_place`: the version is recorded, but not committed yet.
+    - `promoted`: the version is committed.
+    - `kept_apart`: the version is committed to a separate location, for example in a preview.
+    - `discarded` or `not_recorded`: the write ended early.
+    - `taken_away`: a dry run checked the version and then deleted it.
 
     Attributes:
         prepared: The permitted part of the table, in the store's own format. It is `None` after `release_versions`.
@@ -48,9 +56,6 @@ class NewVersion:
         staged: The store's description of the version, while the version is staged.
         measured: The version's hashed content, as it was read back.
         problem: The reason why the version can't be committed.
-        state: Starts as `not_made`, is `unanswered` while the request to the node is pending and `not_in_place` once
-            the version is recorded, and ends as `promoted` or `kept_apart`. It can end early as `discarded`,
-            `not_recorded`, or, after a dry run, `taken_away`.
         actuation: The ID of the version's materialization record.
         sidecar: The signed records that attest to the version. A dry run has none, because nothing is committed.
         copied: The outcome of copying the version to partners.
@@ -120,11 +125,12 @@ def record_and_commit(
 ) -> None:
     """Have the node record verified versions of one asset, commit them, and call `on_committed` with each.
 
-    If a version isn't recorded, the versions before it are committed and the rest are discarded. A version whose
-    request got no response stays staged, because it may have a record. A dry run commits nothing.
+    If a version isn't recorded, the versions before it are committed and the rest are discarded. If the node doesn't
+    respond, the versions in that request stay staged, because the node may have recorded them. A dry run commits
+    nothing.
 
     Raises:
-        `StepError`: if a version has a problem, or the node doesn't record it.
+        `StepError`: if a version failed its checks, or the node doesn't record it.
         `FileError`: if writing to disk fails.
     """
     for version in versions:
@@ -155,7 +161,10 @@ def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion])
 
 
 def _send_subject_index(version: NewVersion) -> None:
-    """Upload a version's index of data subjects to the node. If that fails, the version can't be committed."""
+    """Upload the index of the people whose data a version contains to the node.
+
+    If the upload fails, the version is marked so that it can't be committed.
+    """
     if version.problem is None and version.measured is not None:
         try:
             version.measured = version.output.upload_subject_index(version.measured)
@@ -165,12 +174,13 @@ def _send_subject_index(version: NewVersion) -> None:
 
 
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], elapsed_ms: int) -> int:
-    """Have the node record as many of the leading versions as fit in one request, and return how many it recorded.
+    """Have the node record as many versions as fit in one request, and return how many it recorded.
 
-    A dry run records only the first version, and records it as discarded.
+    Versions are taken from the start of the list. A dry run records only the first version, and records it as
+    discarded.
 
     Raises:
-        `StepError`: if the first version has a problem, in which case it is discarded, or if the request fails.
+        `StepError`: if the request fails, or if the first version failed its checks. That version is then discarded.
     """
     first = versions[0]
     output, asset = first.output, first.permitted.asset

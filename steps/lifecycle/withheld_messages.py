@@ -38,7 +38,10 @@ def _describe_masking(version: NewVersion) -> Iterator[str]:
 
 
 def _can_group_be_one_person(version: NewVersion) -> bool:
-    """Check whether a table has data subjects, but its permit's minimum group size counts rows instead of people."""
+    """Check whether a group could meet the permit's minimum size with the rows of only one person.
+
+    That is possible if the table identifies people, but the minimum counts rows instead of distinct people.
+    """
     has_minimum = any(obligation.code == MIN_GROUP_ROWS for obligation in version.permitted.obligations)
     if not has_minimum or has_person_count_obligation(version.permitted):
         return False

@@ -60,10 +60,11 @@ def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> s
 def explain_file_asset_mismatch(
     name: str, partition: str, file: Path, governed: GovernedAssets | None, *, is_input: bool
 ) -> str:
-    """Return an error message if a file's sidecar records show that it isn't the asset that a step specifies.
+    """Return an error message if a file contains a different asset than the one that a step specifies for it.
 
-    Return an empty string if the records match or the file has none. Unreadable records are an error only for an input
-    that no policy covers, because the node refuses governed inputs itself.
+    The file's asset is read from the records that are stored next to the file. Return an empty string if the records
+    match, or if there are none. If the records are unreadable, a message is returned only for an ungoverned input,
+    because the node itself refuses a governed input in that case.
     """
     candidate_paths = [file]
     if is_input:
