@@ -43,7 +43,7 @@ class Generation:
 
 
 def parse_generation(sidecar: bytes) -> Generation | None:
-    """Return the generation (version number) in a sidecar, or `None` if the sidecar is invalid or unreadable."""
+    """Return a version's sequence number from `sidecar`, its signed records, or `None` if they can't be parsed."""
     record = parse_materialization_record(sidecar)
     if record is None:
         # An older release or another program wrote the sidecar, so versions have to be ordered by arrival.
@@ -53,15 +53,15 @@ def parse_generation(sidecar: bytes) -> Generation | None:
 
 
 def parse_sidecar_digest(sidecar: bytes) -> str | None:
-    """Return the hex digest of the content that a sidecar's record describes, or `None` if it can't be read."""
+    """Return a version's hex content digest from `sidecar`, its signed records, or `None` if they can't be parsed."""
     record = parse_materialization_record(sidecar)
     return record[1].content.digest.hex() if record is not None else None
 
 
 def parse_materialization_record(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
-    """Return the header and body of the materialization record in a sidecar, without verifying anything.
+    """Extract the header and body of the materialization record from a version's signed records (`sidecar`).
 
-    Returns `None` if the sidecar can't be decoded or has no such record.
+    Nothing is verified. Returns `None` if `sidecar` can't be decoded or has no materialization record.
     """
     # Import lazily: a step that uses its project's own store reads no sidecars and doesn't need the record schemas.
     from comity.protocol.bodies.execution import MaterializationRecord
@@ -81,5 +81,9 @@ def parse_materialization_record(sidecar: bytes) -> tuple[Header, Materializatio
 
 
 def compute_next_version_number(last: int, generation: Generation | None) -> int:
-    """Return the number for a store's next version, which is its generation but at least `last + 1`."""
+    """Return the number under which a store saves its next version.
+
+    This is the sequence number from the version's record (`generation`), but at least one more than `last`, the store's
+    highest number so far.
+    """
     return max(last + 1, generation.number if generation is not None else 0)

@@ -1,4 +1,7 @@
-"""Finds the stored version of an input that the node accepts, applying rollbacks and completing interrupted writes."""
+"""Finds which stored version of a step's input the node allows the step to read.
+
+Along the way, it applies any rollback that the node has recorded, and completes interrupted writes.
+"""
 
 from __future__ import annotations
 
@@ -111,15 +114,17 @@ def find_accepted_version(
     request_read: Callable[[StoredVersion[C]], ReadResponse],
     folder: str = IN_PLACE,
 ) -> StoredVersion[C]:
-    """Return the first stored version of a partition that the node accepts, with the details of its record.
+    """Find a stored version of a partition that the node allows the step to read.
 
-    `request_read` submits a candidate to the node. Candidates are tried in this order:
+    The callback `request_read` asks the node about one candidate. The first accepted candidate is returned, with
+    details from its materialization record. Candidates are tried in this order:
 
-    1. The version in the step's separate `folder`, if it has one (see `get_output_folder`).
+    1. The version in `folder`, if the step uses a separate folder for a preview or execution mode (see
+       `get_output_folder`).
     2. The current version.
-    3. A version that has just replaced the current one.
-    4. The version that the node has rolled back to.
-    5. A version that is recorded but still staged.
+    3. A version that another process committed in the meantime.
+    4. An earlier version that the node has rolled the asset back to.
+    5. A version that the node has recorded, but that was never committed.
 
     In the last two cases, the version also becomes the current one. For a partner's asset, only the current version is
     considered.
@@ -204,11 +209,11 @@ _UNRECORDED_CAUSES: Final = frozenset({"lineage_missing", "content_changed", "li
 def recover_interrupted_writes(
     client: NodeClient, asset: StoredAsset, partition: str, realm: str = ""
 ) -> None:
-    """Commit or delete the staged versions that earlier writers left for one of this organization's assets.
+    """Commit or delete the staged versions that interrupted writes left for one of this organization's assets.
 
-    Versions that the node has recorded are committed. An unrecorded version is deleted once its writer has certainly
-    exited. Call this before staging anything else, because the next recorded version must follow the one that is
-    currently recorded.
+    Versions that the node has recorded are committed. An unrecorded version is deleted once the process that wrote it
+    has certainly exited. Call this before staging a new version, so that the new version follows the last one that the
+    node recorded.
 
     Args:
         realm: the environment of the versions, if it is not the node's default.

@@ -1,11 +1,14 @@
 """The interface for backends that store asset versions, and the types that all stores share.
 
-`stage` writes a result where no reader can see it. `verify` reads the result back and checks it against its permit.
-Then either `commit_version` atomically replaces the previous version with it, or `discard` deletes it.
+A new version goes through these stages:
 
-The node records the new version between `verify` and `commit_version`, and from then on the new version is the valid
-one. If its writer exits before committing it, the next process commits it, using `iter_staged_versions` and
-`commit_recovered_version`.
+1. `stage` writes the data where no reader can see it.
+2. `verify` reads the data back and checks it against the permit.
+3. The node records the new version, which from then on is the valid one.
+4. `commit_version` atomically replaces the previous version.
+
+To abandon a staged version instead, call `discard`. If the writing process exits between stages 3 and 4, the next
+process finishes the commit, using `iter_staged_versions` and `commit_recovered_version`.
 """
 
 from __future__ import annotations
@@ -148,10 +151,10 @@ LAKE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.lake-table.v1"
 
 
 def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> MeasuredVersion:
-    """If `has_older_rows` is true, mark a measurement's media type to show that rows from earlier runs may remain.
+    """Flag a version's metadata to show that the stored table may still contain rows from earlier runs.
 
-    A measurement without a media type, such as `UNBOUND`, is unchanged, because it is always assumed to have older
-    rows.
+    If `has_older_rows` is true, the flag is appended to the media type in `measurement`. Metadata without a media type
+    needs no flag, because such a version is always assumed to contain older rows.
     """
     if has_older_rows and measurement.media_type:
         return replace(measurement, media_type=measurement.media_type + OLDER_ROWS_SUFFIX)
@@ -169,12 +172,13 @@ class StoredVersion(Generic[C]):
             salted digest.
         where: a description of the version's location, for messages.
         recovered: whether this read committed the version by completing an interrupted write.
-        rows: the row count in the version's record, if the version was verified.
+        rows: the row count in the version's materialization record, if the version was verified.
         actuation: the ID of that materialization record.
-        sealed: while the content is sealed, its header and a function that decrypts it with a key. `digest` and `size`
-            are unverified until it is decrypted.
+        sealed: set while the content is still encrypted. It holds the file's header, and a function that takes a key
+            and decrypts the content. Until decryption, `digest` and `size` are unverified.
         fetched: whether the content is a file that the writer's node sent.
-        unfiltered: the same as in `MeasuredVersion`.
+        unfiltered: for a directory, an alternative digest and size that include files created by Finder or Explorer, as
+            Comity 0.5.0 and earlier recorded them.
     """
 
     content: C
@@ -234,9 +238,10 @@ class Storage(ABC, Generic[P, S]):
         """
 
     def open_batch(self) -> AbstractContextManager[Self]:
-        """Return a context manager in which several versions can be staged, verified, or committed at the cost of one.
+        """Return a context manager that groups storage operations on several versions, so they share the overhead.
 
-        Other processes may be blocked during the batch, so don't send requests to the node inside the context.
+        Use it to stage, verify, or commit versions together. Other processes may be blocked during the batch, so don't
+        send requests to the node inside the context.
 
         Raises:
             `FileError`: if a file operation fails. All changes made inside the context may then be undone.
@@ -276,8 +281,10 @@ class Storage(ABC, Generic[P, S]):
     def import_written_table(self, written: Any, permitted: PermittedOutput | None = None) -> P:
         """Prepare a table that the step has already written directly, such as a file, so that it can be staged.
 
-        If the permit withholds any data, only the table's cells are copied. If the table violates its permit, or can't
-        be shown to satisfy it, the result's `permit_violation` contains the error, and `verify` raises it.
+        If the permit withholds any data, only the table's values are copied, without its metadata.
+
+        A table that can't be shown to satisfy its permit doesn't cause an error here. Instead, the error is stored in
+        the `permit_violation` attribute of the returned object, and `verify` raises it later.
 
         Raises:
             `UnwritableError`: if the storage doesn't accept the table.
@@ -314,13 +321,17 @@ class Storage(ABC, Generic[P, S]):
 
     @abstractmethod
     def measure_staged(self, staged: S) -> MeasuredVersion:
-        """Return the measurement of a staged version without checking it. The version may not even be a table."""
+        """Return a staged version's digest, size, and related metadata, without checking it against the permit.
+
+        The version doesn't have to be a table.
+        """
 
     @abstractmethod
     def create_shared_file_writer(self, staged: S, prepared: P) -> Callable[[BinaryIO], None]:
-        """Return a function that writes the file in which a verified version is sent to partners.
+        """Return a function that writes a verified version to a file, for sending to partners.
 
-        A version that is already a file is written unchanged, with its salt. Any other version is written as Parquet.
+        A version that is already stored as a file is written unchanged, along with the salt used for its digest. Any
+        other version is written as Parquet.
         """
 
     @abstractmethod
@@ -377,8 +388,8 @@ class Storage(ABC, Generic[P, S]):
     ) -> None:
         """Commit a version that another process staged and that the node has recorded.
 
-        That process may still be running, and the record may belong to another staged version with the same content.
-        The staged version is therefore left in place if its writer may still be running.
+        If the other process may still be running, its staged data is left in place. This is necessary
+        because the node's record could belong to a different staged version with the same content.
         """
 
     @abstractmethod

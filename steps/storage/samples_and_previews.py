@@ -1,7 +1,7 @@
-"""Chooses the output folder for previews and lower-impact execution modes, and samples rows.
+"""Chooses where to store outputs in a preview or a non-default execution mode, and samples their rows.
 
-Results from these runs never replace the current version. The node's response to the step specifies the execution mode
-(docs/spec/governance.md section 4), and this module applies it.
+Such outputs never replace an asset's current version. The node chooses the execution mode, such as a dry run or a
+sample, in its response to the step (docs/spec/governance.md section 4). This module applies that choice.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def is_isolated_folder(folder: str) -> bool:
 def sample_rows(value: object) -> Table:
     """Return up to `SAMPLE_ROWS_MAX` evenly spaced rows of a table, starting with the first row.
 
-    The same table always produces the same sample. Obligations on groups of rows are checked against the sample.
+    The same table always produces the same sample. If the permit has an obligation about groups of rows, such as a
+    minimum group size, it is later checked against the sample rather than the whole table.
 
     Raises:
         `UnwritableError`: if the value is not a table.

@@ -75,16 +75,20 @@ class Store(ABC):
 
     @abstractmethod
     def parse_version(self, found: StoredVersion[Any], *, partners: bool) -> object:
-        """Parse a stored version into an Arrow or pandas table. A memory limit applies if `partners` is true."""
+        """Parse a stored version into an Arrow or pandas table.
+
+        Set `partners` if the version came from a partner. The table's size in memory is then limited.
+        """
 
     @abstractmethod
     def read_written_table(self, written: Any) -> object:
         """Read a table that the step has already written directly. `written` is the step's reference to that table."""
 
     def get_storage(self, folder: str) -> Storage[Any, Any]:
-        """Return the primary storage if `folder` is `IN_PLACE`, or else that folder's separate storage.
+        """Return the storage backend for a step's output folder, as chosen by `get_output_folder`.
 
-        The folder for a step comes from `get_output_folder`.
+        The folder `IN_PLACE` selects the storage for regular versions. Any other folder, such as a preview's, has its
+        own separate storage.
         """
         return (
             self.primary_storage if folder == IN_PLACE else self.primary_storage.with_isolated_storage(folder)
@@ -125,9 +129,10 @@ class Store(ABC):
         return isinstance(value, self.written_kind)
 
     def resolve_written_tables(self, value: object) -> object:
-        """Return a step's result with each reference to a directly written table replaced by the table's contents.
+        """Replace each reference to a directly written table, such as a `WrittenFile`, with the table's contents.
 
-        An unreadable file becomes `None` here, because the error is reported when the file is staged.
+        `value` is what the step returned, and may be a mapping of several outputs. An unreadable file is replaced with
+        `None` instead of raising an error, because staging the file reports that error later.
         """
         if isinstance(value, Mapping):
             return {

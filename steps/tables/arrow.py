@@ -97,8 +97,9 @@ class ReadLimits:
 def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Decorate a function so that its exceptions become an `UnwritableError` without the original message.
 
-    An error from Arrow, pandas, or a value's own class may quote withheld values, so only its type name is reported and
-    it is not chained. This is the only place that translates those exceptions.
+    An exception from Arrow, pandas, or a user-defined class may quote withheld values. The new error therefore includes
+    only the original exception's type name, and isn't chained to the original. No other code translates these
+    exceptions.
     """
 
     @functools.wraps(function)
@@ -326,12 +327,12 @@ class CsvSummary:
 
 @redact_errors
 def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
-    """Read a CSV table's column names and row count, and the values of those `columns` that exist in it.
+    """Read a CSV table's column names and row count, plus the values of any requested `columns` that it has.
 
     Args:
-        adopted: whether the step wrote the file directly. If so, every column is read to confirm that the file is
-            readable, and an empty cell is null. In a file that Comity wrote, an empty cell is an empty string when a
-            permit's checks need the values.
+        adopted: true if the step wrote the file directly, and false if Comity wrote it. If true, every column is read
+            to confirm that the file is readable, and empty cells become null. If false, empty cells become empty
+            strings for the permit's checks.
 
     Raises:
         `UnwritableError`: if the bytes are not a valid CSV table, or two columns have the same name.

@@ -82,7 +82,10 @@ class CardNumberCounter:
             self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE_SIZE]
 
     def count(self) -> int:
-        """Return the number of distinct card numbers in the samples, or 0 if the matches could be due to chance."""
+        """Return the number of distinct card numbers among the long numbers sampled from the column.
+
+        The result is 0 if so few numbers pass the card checksum that they could have passed by chance.
+        """
         cards = set[str]()
         for mixed in self._samples.values():
             sample = (mixed * np.uint64(_UNMIXER)).tolist()
@@ -114,7 +117,10 @@ def _find_number_starts(text: TextBytes) -> Any:
 
 
 def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
-    """Return the numbers in `text` that begin at one of the offsets `starts` and match the digit grouping `layout`."""
+    """Parse the numbers that begin at the byte offsets `starts` in `text`, keeping those in a given format.
+
+    `layout` shows the required digit grouping with zeros, such as `0000 0000 0000 0000`.
+    """
     starts = starts[text.digit[starts + len(layout) - 1] & ~text.in_word[starts + len(layout)]]
     if not len(starts):
         return np.zeros(0, "uint64")

@@ -87,10 +87,10 @@ def matches_declared_type(actual: str, expected: str) -> bool:
 
 
 def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Table:
-    """Give the string type to the null-typed columns of a table that was converted from an empty data frame.
+    """Change an empty table's null-typed columns to strings, after the table was converted from pandas.
 
-    pandas stores strings as objects, and Arrow can't infer a type without any values. Columns that are declared with a
-    different type are left unchanged.
+    pandas stores strings as objects, so Arrow assigns the null type when there are no values to infer a type from. A
+    column is left unchanged if `declared` gives it a type other than string.
     """
     for position, field in enumerate(table.schema):
         if pa.types.is_null(field.type) and matches_declared_type(
@@ -118,14 +118,15 @@ def _to_logical_type(data_type: Any) -> Any:
 def count_rows_outside_partition(
     table: Table, column: str, expected: str | TimeWindow, *, typed: bool = True
 ) -> int:
-    """Count the rows whose value in `column` doesn't equal the expected partition key or isn't in the time window.
+    """Count the rows that don't belong to a partition, based on their value in `column`.
 
-    Null values count as outside the partition. Naive timestamps are interpreted in the window's time zone. A time in an
-    hour that repeats when daylight saving time ends is considered to be in both hours.
+    `expected` is the partition's key or time window. Null values count as outside the partition. Naive timestamps are
+    interpreted in the window's time zone. When daylight saving time ends and an hour repeats, a time in that hour
+    matches either occurrence.
 
     Args:
-        typed: whether the values have their real types. Otherwise they are strings as pandas writes them, so `7.0` may
-            be the number 7, and `True` is Arrow's `true`.
+        typed: false if the values are strings, as pandas writes them to CSV. The string `7.0` then matches the key `7`,
+            and `True` matches `true`.
 
     Raises:
         `UnwritableError`: if a time window is expected but the column doesn't contain times.

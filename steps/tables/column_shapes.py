@@ -67,9 +67,12 @@ class _ColumnSample:
 def compute_column_shapes(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:
     """Return a `ColumnShape` (a statistical profile) for each column of a table, or for the columns in `names`.
 
-    A column that cannot be read gets the type `other`. A lazy table is computed an extra time, and an Arrow batch
-    reader is left unread. A DuckDB relation over such a reader is consumed, so pass the first result of `tee_table`
-    instead.
+    A column that cannot be read gets the type `other`. Tables that aren't in memory are handled as follows:
+
+    - A lazy table is computed for the profile, in addition to any later use.
+    - An Arrow batch reader isn't read, because it can be read only once.
+    - A DuckDB relation over a batch reader is read, which uses up the reader. To avoid that, call `tee_table` and pass
+      its first result.
     """
     samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()

@@ -64,10 +64,10 @@ class LazyColumn:
 
 
 def iter_in_memory_columns(value: Any, *, snapshot: bool = False) -> Iterator[LazyColumn]:
-    """Yield the columns of the tables in `value`, without computing or consuming anything.
+    """Yield the columns of the tables in `value`, without running a query or consuming a stream.
 
-    A lazy table therefore yields no columns. If `snapshot` is true, the columns are unaffected by later changes to
-    `value`.
+    `value` is a table or a collection of tables. A lazy table yields no columns, because reading it would run its
+    query. If `snapshot` is true, later changes to `value` don't affect the yielded columns.
     """
     kind = get_table_kind_for_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):
@@ -136,9 +136,10 @@ def _convert_rows_to_frame(rows: Any) -> Any:
 
 @redact_errors
 def tee_table(value: Any) -> tuple[object, object]:
-    """Return two values with the same content as `value`: the first to inspect, and the second to write.
+    """Return two tables with the same content as `value`: the first to inspect, and the second to write.
 
-    This is needed because an Arrow batch reader, or a relation over one, can be read only once.
+    This is needed because some tables can be read only once, namely an Arrow batch reader and a DuckDB relation that
+    reads from such a reader.
     """
     if is_batch_reader(value):
         table = value.read_all()

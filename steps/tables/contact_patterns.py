@@ -190,7 +190,10 @@ def _extract_domain(text: str) -> str:
 
 
 def _detach_plus_signs(text: str) -> str:
-    """Separate each plus sign from the preceding word, unless the sign could be part of a sum, a URL, or Base64."""
+    """Insert a separator before each `+` that follows a word and seems to start a phone number, as in `tel+49`.
+
+    A `+` is left unchanged if it could be part of arithmetic, a URL, or Base64.
+    """
     find_label = cache(_TELEPHONE_LABEL.search)
 
     def detach(plus: re.Match[str]) -> str:
@@ -212,9 +215,10 @@ def _find_telephone_numbers(text: str) -> Iterator[str]:
 
 
 def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> str:
-    """Return the digits of a valid phone number in an ambiguous match, or `""` if the text looks like arithmetic.
+    """Extract a phone number from text that could also be arithmetic, such as a `+` followed by an amount.
 
-    `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
+    Returns the digits of a valid phone number, or `""` if the text looks like arithmetic. If the `+` has a space and a
+    word before it, `operand` is the last character of that word.
     """
     if _DECIMAL.fullmatch(number_text):
         return ""
@@ -231,7 +235,10 @@ def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> 
 
 
 def _split_phone_number(number_text: str) -> tuple[list[str], list[str]]:
-    """Return the digit groups in a string, and the possible phone numbers formed by leading groups, longest first."""
+    """Split a string into its groups of digits, and list the phone numbers that could start the string.
+
+    Returns both lists. Each candidate number joins the first few groups, and the longest candidate comes first.
+    """
     groups = re.findall("[0-9]+", number_text.replace("(0)", " "))
     # Try each prefix, because an unrelated number may follow the phone number.
     starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
@@ -264,9 +271,10 @@ def _parse_phone_number(digits: str) -> Any:
 
 @cache
 def _is_possible_phone_length(start: str, digits: int) -> bool:
-    """Check whether a phone number that begins with `start` can have `digits` digits in its country.
+    """Check whether a phone number can be `digits` digits long, given the country code that `start` begins with.
 
-    Only the first digits are passed in, so that the cache never stores a whole number.
+    `start` contains only the number's first few digits. This function's results are cached, and the cache must never
+    store a whole phone number.
     """
     if digits not in _TELEPHONE_DIGITS:
         return False

@@ -4,14 +4,17 @@ Permit checks read CSV without type inference: each cell is a string, and each r
 header. Table libraries guess when they read CSV. For example, pandas treats extra cells as an index, `007` as 7, and
 the string `NA` as a missing value. Such guesses must never decide whether a table complies with its permit.
 
-CSV has no types, so Comity uses quoting to distinguish text from other values. Other CSV readers ignore the difference:
+CSV has no types, so Comity marks some types with quotes, which other CSV readers ignore:
 
     code,"seen",n
     "01067",2026-01-02 08:30:00.000000,7
 
-A quoted cell is text. A column name that is quoted unnecessarily marks a column of times or exact decimals. The types
-of all other columns are inferred. If a file quotes everything, all types are inferred, unless inference would turn two
-different strings into the same number.
+- A quoted cell, like `"01067"`, is text.
+- A column name with unnecessary quotes, like `"seen"`, marks a column of times or exact decimals.
+- The types of all other columns, like `n`, are inferred.
+
+If a file quotes every cell, its quotes carry no information, so all types are inferred. Even then, a column stays text
+if two different strings in it would become the same number.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -131,7 +134,10 @@ def read_csv_strings(
 
 
 def read_string_frame(data: bytes) -> Any:
-    """Read a CSV file into a pandas DataFrame of strings. Empty cells and those absent from a short row are missing."""
+    """Read a CSV file into a pandas DataFrame of strings.
+
+    Empty cells become missing values. A row with too few cells is padded with missing values.
+    """
     return pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False, na_values=[""])
 
 
@@ -204,11 +210,13 @@ def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
 
 
 def serialize_frame_to_csv(frame: Any) -> bytes:
-    """Serialize a pandas DataFrame to CSV without its index. Text that looks like a number is not marked by quotes.
+    """Serialize a pandas DataFrame to CSV without its index.
+
+    Unlike `serialize_table_to_csv`, this doesn't add quotes to distinguish text such as `007` from numbers.
 
     Raises:
-        `UnwritableError`: if a column name is empty, which readers would replace, or contains a NUL character, which
-            makes Arrow skip rows.
+        `UnwritableError`: if a column name is empty or contains a NUL character. CSV readers would replace an empty
+            name, and a NUL character makes Arrow skip rows.
     """
     if any(not name or "\0" in name for name in frame.columns):
         message = (
@@ -251,8 +259,9 @@ def has_regex_match(column: Any, pattern: str) -> bool:
 def looks_numeric_or_boolean(column: Any) -> bool:
     """Check whether a column of unquoted CSV cells should be read as numbers or Booleans instead of text.
 
-    The column is text unless all of its values are numbers or all are Booleans. It is also text if parsing would lose
-    digits. For example, `01067` is a code, and `NA` among other text may be a country.
+    Either all values must be numbers, or all must be Booleans. Any other column stays text, so that an `NA` in it
+    (which may mean Namibia) isn't read as missing. A column also stays text if parsing would lose digits, as with the
+    code `01067`.
     """
     if _has_non_numeric_text(column.slice(0, _HEAD_ROWS)):
         return False
@@ -359,7 +368,7 @@ def get_quoted_columns(table: Any) -> list[str]:
 
 
 def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
-    """Rewrite a CSV file with quotes around the cells of `columns`, where they would otherwise be read as numbers."""
+    """Rewrite a CSV file, quoting the cells of each text column in `columns` that would be misread as numbers."""
     if not columns:
         return data
     names = read_csv_header(data)
@@ -395,7 +404,8 @@ def parse_iso_datetimes(column: Any) -> Any:
 def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
     """Count the quoted and unquoted cells in each CSV column, in the same format as `_count_quotes`.
 
-    All counts are 0 if nothing is quoted, or if blank lines between the rows would misalign the counts.
+    Blank lines between the rows would cause cells to be counted under the wrong columns, so all counts are 0 in that
+    case. They are also 0 if the file has no quotes.
     """
     if _QUOTE in data:
         quoted, unquoted = _count_quotes(data, width)
@@ -440,8 +450,8 @@ def _is_temporal_or_decimal(kind: Any) -> bool:
 def _format_cells(column: Any, texts: Any) -> Any:
     """Format an Arrow column as CSV cells, quoting all values except numbers, Booleans, and times.
 
-    `texts` contains the same values as pandas prints them. It is used for all types except strings, dates, timestamps,
-    and decimals.
+    `texts` contains the column's values, already formatted as strings by pandas. Those strings are used unless the
+    column contains strings, dates, timestamps, or decimals, which Arrow formats instead.
     """
     column = decode_dictionary(column)
     kind = column.type
@@ -470,7 +480,8 @@ def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
     """Count the quoted cells and the non-empty unquoted cells in each column of a CSV file.
 
     Returns:
-        The quoted counts and the unquoted counts. Each array has one row for the header and one for the data rows.
+        Two arrays, with the quoted and the unquoted counts. Each has the shape (2, number of columns). Index 0 counts
+            the header's cells, and index 1 counts the cells of all data rows.
     """
     raw = np.frombuffer(data, dtype=np.uint8)
     counts = np.zeros((2, 2, width), dtype=np.int64)

@@ -258,9 +258,12 @@ class _CsvLayout:
             is_below_gap = False
 
     def _is_footnote(self, row: Row, *, is_below_gap: bool = False) -> bool:
-        """Check whether a row is a footnote, which has text only in the first column.
+        """Check whether a CSV row is a footnote below the table.
 
-        The row must also follow a blank line, or start like a footnote in a table whose data rows don't.
+        A footnote has text only in the first column, and meets one of these conditions:
+
+        - It follows a blank line.
+        - It starts with a marker such as `*` or `Source: `, and the table's data rows don't start that way.
         """
         if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
             return False
@@ -378,9 +381,10 @@ def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
 
 
 def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
-    """Return the most common number of cells per row, and for each row, whether it fits the table.
+    """Return the most common number of cells per CSV row, and for each row, whether it fits the table.
 
-    A row fits if it has a cell for every column that contains values, and no values beyond those columns.
+    The table's width extends to the last column that has a value in a row of that most common length. A row fits if it
+    has at least that many cells, and no values beyond that width.
     """
     below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
@@ -502,9 +506,10 @@ def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
 
 
 def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
-    """Rewrite the numbers in normalized CSV `data` to use decimal points and no thousands separators.
+    """Rewrite the numbers in a comma-separated CSV file to use decimal points and no thousands separators.
 
-    If `decimal` is empty, the decimal separator is unknown, and a numeric column that would change raises an error.
+    `decimal` is the decimal separator that the file uses, or empty if that is unknown. If it is unknown, finding a
+    number that would need rewriting raises an error instead.
 
     Returns:
         The rewritten CSV, and the names of the columns that changed.
@@ -561,13 +566,13 @@ def _is_numeric_column(column: Any, decimal_separator: str) -> bool:
 def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
     """Return an error if the first CSV row might not be a valid header, or `None` if it clearly is one.
 
-    Column names differ from the cells below them, for example text above numbers. A row is not a header if one of its
-    cells resembles those below, like `4711` above `4712`. Years and other labels that form a series can still be column
-    names.
+    A header is recognized by looking different from the rows below it, for example by having text above numbers. A row
+    is not a header if one of its cells resembles those below, like `4711` above `4712`. The exception is a series of
+    labels across the row, such as years, which can be column names.
 
     Args:
-        header: whether the user has specified that this row is the header.
-        units: whether the user has specified that the next row contains units, or `None` if unspecified.
+        header: whether the user has specified that the first row is the header.
+        units: whether the user has specified that the second row contains units, or `None` if unspecified.
     """
     lines, cells = [line for line, _ in rows], [row for _, row in rows]
     roles: list[str] = []
@@ -672,9 +677,13 @@ def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", 
 
 
 def _can_be_column_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
-    """Check whether the numbers and dates in a CSV row could be column names.
+    """Check whether the numbers and dates in a CSV row could be column names rather than data.
 
-    They could be if they are years, other labels that form a series, or dates above numbers.
+    They could be in these cases:
+
+    - They are years.
+    - They form a series, such as 1, 2, 3.
+    - They are dates, and the cells below them are numbers.
     """
     numbers: list[tuple[int, str]] = []
     for position, cell, others in values:

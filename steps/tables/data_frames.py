@@ -82,9 +82,9 @@ def with_table_kind(table: T, kind: str) -> T:
 
 
 def with_default_pandas_kind(table: Table) -> Table:
-    """Return the table with pandas saved as its kind in the schema metadata, unless it already has a kind.
+    """Record in an Arrow table's metadata that it came from pandas, unless a table class is already recorded.
 
-    Stored files omit the entry when the kind is pandas.
+    This restores an entry that stored files omit, because pandas is the default class.
     """
     return table.replace_schema_metadata(
         {TABLE_KIND_KEY: PANDAS.encode(), **get_schema_metadata(table.schema)}
@@ -93,11 +93,11 @@ def with_default_pandas_kind(table: Table) -> Table:
 
 @dataclass(frozen=True, slots=True)
 class RequestedTableType:
-    """The type of table that a step's input requests, based on its type annotation and column selection.
+    """The type of table that a step wants for an input, based on its type annotation and column selection.
 
     Attributes:
-        kind: the table class in the input's annotation, including inside `Optional` and `dict`. If this is `None`, the
-            step gets the kind that the upstream step returned.
+        kind: the name of the table class in the annotation, such as `pandas.DataFrame`. The class may be wrapped in
+            `Optional` or `dict`. If this is `None`, the step gets the class that the upstream step returned.
         by_partition: whether the annotation requests a mapping from partition to table.
         columns: the columns that the step reads, or `None` for all columns.
     """
@@ -142,7 +142,10 @@ class RequestedTableType:
 
 
 def _read_saved_table_kind(table: Any) -> str:
-    """Return the table kind saved in a table's metadata, or pandas if there is none or it is unavailable here."""
+    """Return the name of the table class, such as `polars.DataFrame`, that is saved in a table's metadata.
+
+    Falls back to `pandas.DataFrame` if no class is saved, or if the saved class isn't available in this process.
+    """
     metadata = {} if isinstance(table, pd.DataFrame) else get_schema_metadata(table.schema)
     kind = metadata.get(TABLE_KIND_KEY, b"").decode(errors="replace")
     is_available = kind == ARROW or (kind in (POLARS, POLARS_LAZY) and importlib.util.find_spec("polars"))
@@ -261,9 +264,10 @@ def _concat_losslessly(tables: Sequence[Table]) -> Table:
 
 
 def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
-    """Return the first partition's pandas layout, extended with the column labels of all partitions.
+    """Combine several partitions' saved descriptions of their pandas index and column labels.
 
-    The labels of a pivot table can differ between partitions.
+    The result is the first partition's description, extended with the column labels of all the others. This is needed
+    because a pivot table can have different labels in each partition.
     """
     layouts = [layout for table in tables if (layout := read_layout(table.schema))]
     labels = {name: parts for layout in layouts for name, parts in layout.labels.items()}

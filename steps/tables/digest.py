@@ -66,10 +66,12 @@ class TableDigest:
 
 @redact_errors
 def cast_to_canonical_types(table: Table) -> Table:
-    """Cast a table to the column types that the canonical encoding for digests supports.
+    """Cast a table to the limited set of column types that table digests are computed from.
 
-    Dictionaries and views are decoded. Time zone-aware timestamps are converted to UTC. Those timestamps and times of
-    day use microseconds, while naive timestamps keep their unit.
+    - Dictionary and view types are decoded to plain values.
+    - Time zone-aware timestamps are converted to UTC, in microseconds.
+    - Times of day are converted to microseconds.
+    - Naive timestamps keep their unit.
 
     Raises:
         `UnwritableError`: if a column's type is not supported, or casting it would lose precision.

@@ -1,9 +1,9 @@
 """Preserves DuckDB types across conversion to Arrow, and rejects the types whose values would change.
 
-Arrow can't distinguish some DuckDB types. For example, a HUGEINT becomes a decimal, and a UUID becomes a string. The
-table's metadata therefore stores a list of *type markers* (DuckDB type names) for each column that needs them. The list
-has one entry per leaf of the column's type: one for a simple column, and one per field for a struct. A marker contains
-no data values, and is applied only if the values fit it.
+Arrow can't distinguish some DuckDB types. For example, a HUGEINT becomes a decimal, and a UUID becomes a string. For
+each affected column, the Arrow table's metadata therefore lists the original DuckDB type names, which are called *type
+markers*. A simple column has one marker, and a nested column has one for each scalar type in it, such as each struct
+field. Markers contain no data values. A marked type is restored only if the column's values fit that type.
 
 This module imports no third-party library.
 """
@@ -68,7 +68,10 @@ def open_relation_reader(relation: Any, rows: int) -> Any:
 
 
 def with_relation_type_markers(table: Any, relation: Any) -> Any:
-    """Add metadata to an Arrow table that records which DuckDB types of its source `relation` Arrow can't express."""
+    """Save the original DuckDB column types in the metadata of an Arrow table that was read from `relation`.
+
+    Only the types that Arrow can't express are saved.
+    """
     return with_type_markers(table, build_type_markers(relation.columns, relation.types))
 
 
@@ -85,7 +88,10 @@ def require_lossless_arrow_types(relation: Any) -> None:
 
 
 def _find_lossy_type(duckdb_type: Any) -> str:
-    """Return the name of the first type in `duckdb_type`, including itself, that is lossy in Arrow, or `""`."""
+    """Return the name of a DuckDB type whose values would change in Arrow, or `""` if there is none.
+
+    This checks `duckdb_type` and then the types nested in it, and returns the first match.
+    """
     if str(duckdb_type) in _SUGGESTED_CASTS:
         return str(duckdb_type)
     if duckdb_type.id not in (*NESTED_TYPE_IDS, "union"):

@@ -1,8 +1,10 @@
 """Flattens the index and column labels of a pandas DataFrame into plain columns, and restores them for readers.
 
-Index levels become ordinary columns, so that permits, checks, and records cover them. The layout in the schema metadata
-only describes how to rearrange the columns. A partner may have written the layout, so a label is used only if its
-string form equals its column's name.
+Index levels become ordinary columns, so that permits, checks, and records cover them. The original arrangement, called
+the layout, is saved in the Arrow schema metadata and only describes how to rearrange the columns.
+
+A partner may have written that metadata, so it isn't trusted. An original column label, such as a number or a tuple, is
+restored only if `str(label)` equals the column's stored name.
 """
 
 from __future__ import annotations
@@ -160,7 +162,10 @@ def with_layout(table: Any, layout: FrameLayout | None) -> Any:
 
 
 def _encode_label(label: object) -> list[_Label]:
-    """Encode each level of a pandas column label for JSON, or return `[]` for a string or an unsupported type."""
+    """Encode a non-string pandas column label, such as a date or tuple, as a JSON list with one item per level.
+
+    Returns `[]` if the label is a string, which needs no encoding, or has an unsupported type.
+    """
     if isinstance(label, str):
         return []
     with contextlib.suppress(*_LABEL_ERRORS):

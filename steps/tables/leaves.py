@@ -35,10 +35,11 @@ def list_leaf_types(data_type: Any) -> list[Any]:
 
 
 def map_leaves(column: Any, transform: Callable[[Any, int], Any]) -> Any:
-    """Apply `transform` to each scalar array (leaf) nested in a column, and return the rebuilt column.
+    """Apply `transform` to each array of scalars in a possibly nested Arrow column, and return the new column.
 
-    For each chunk, `transform` receives a leaf's values and the leaf's index. It receives only values that belong to
-    rows, and not those that are hidden under a null row or are outside a slice.
+    Each such array, for example one field of a struct, is called a leaf. `transform` is called for every leaf of every
+    chunk, with the leaf's values and the leaf's position in the column's type. It never sees values that Arrow stores
+    but doesn't expose, such as those under a null row or outside a slice.
     """
     chunks = column.chunks or [pa.nulls(0, column.type)]
     return pa.chunked_array([_map_array_leaves(chunk, transform, count()) for chunk in chunks])

@@ -144,7 +144,10 @@ def _deserialize_column_types(types: str) -> Any:
 
 
 def _cast_if_lossless(column: Any, empty: Any) -> Any:
-    """Cast `column` to the type of the template column `empty`, or return it unchanged if any value would change."""
+    """Cast `column` to the type of `empty`, a zero-length array, unless that would change any value.
+
+    If a value would change, `column` is returned as it is.
+    """
     data_type = empty.type
     if column.type == data_type:
         return column

@@ -1,8 +1,9 @@
 """Converts pandas DataFrames to Arrow and back, preserving pandas dtypes and rejecting mixed-type columns.
 
-An Arrow type only says that a column contains integers, for example. The `pandas` entry in the schema metadata says
-whether the step returned them as `int64`, `Int64`, or `object`. A file stores only the dtypes that would otherwise be
-lost on reading. All other metadata is omitted, because it may contain withheld data.
+Arrow types are less specific than pandas dtypes. For example, an Arrow integer column could have been `int64`, `Int64`,
+or `object` in pandas. The `pandas` entry in the schema metadata records the original dtype. When a table is written to
+a file, that entry keeps only the dtypes that would otherwise be lost on reading. All other pandas metadata is omitted,
+because it may contain withheld data.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -197,9 +198,10 @@ def _has_nanoseconds(column: Any) -> bool:
 
 
 def _has_nullable_dtype(entry: Mapping[str, Any], field: Any) -> bool:
-    """Check whether a column's pandas metadata entry specifies the nullable dtype that matches its Arrow type.
+    """Check whether a column's saved pandas metadata specifies a nullable dtype, such as `Int64`.
 
-    The types are compared because the entry may be stale if the column was cast.
+    The dtype must also match the column's current Arrow type, because the metadata is stale if the column has been
+    cast.
     """
     return bool(entry["numpy_type"] == _NULLABLE_DTYPES.get(str(field.type)))
 
@@ -224,7 +226,11 @@ def _build_pandas_metadata(metadata: Mapping[str, Any], columns: list[dict[str, 
 
 
 def strip_sensitive_metadata(table: Any) -> Any:
-    """Remove the metadata that could contain withheld values: `attrs`, type hints, and the names of label levels."""
+    """Remove the metadata that could contain withheld values from an Arrow table.
+
+    This removes pandas `attrs`, Comity's hints for restoring types such as categories, and the names of the pandas
+    column index's levels.
+    """
     layout = read_layout(table.schema)
     removed = (b"PANDAS_ATTRS", TYPE_HINTS_KEY, LAYOUT_KEY)
     metadata = {key: value for key, value in get_schema_metadata(table.schema).items() if key not in removed}

@@ -1,9 +1,10 @@
 """Reads and writes Parquet tables, streaming large tables in batches instead of loading them into memory.
 
-A step can request a lazily read Polars, DuckDB, or Arrow table. Polars and DuckDB are imported only in that case.
+A step can read such a table lazily, through Polars, DuckDB, or Arrow. Polars and DuckDB are imported only if a step
+requests them.
 
-A streamed table produces the same bytes as `serialize_table`, unless its rows are so wide that a row group would be too
-large.
+Writing a table in batches produces the same file as writing it whole with `serialize_table`. The exception is a table
+with very wide rows, which gets smaller row groups when it is streamed.
 """
 
 from __future__ import annotations

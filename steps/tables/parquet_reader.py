@@ -166,7 +166,8 @@ class ParquetReader:
 def build_microsecond_read_options() -> Any:
     """Return Parquet options that read INT96 timestamps as microseconds.
 
-    These are for a library that reads files itself, and whose timestamps all have microsecond precision.
+    Pass these to a library that opens Parquet files itself, such as `deltalake`. They are suitable only if no timestamp
+    is more precise than a microsecond.
     """
     return importlib.import_module("pyarrow.dataset").ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
@@ -203,9 +204,11 @@ def _iter_timestamp_arrays(column: Any) -> Iterator[Any]:
 
 
 def _compute_nanosecond_remainder(fine: Any, coarse: Any) -> Any:
-    """Return the difference in nanoseconds between the nanosecond and microsecond readings of the same timestamps.
+    """Return the sub-microsecond part of each timestamp, in nanoseconds.
 
-    Both operands overflow in the same way, so the result is correct for any year.
+    The arguments contain the same timestamps, read once in nanoseconds (`fine`) and once in microseconds (`coarse`).
+    Far-off years overflow a 64-bit nanosecond count, but both sides of the subtraction overflow equally, so the result
+    is still correct.
     """
     return pc.subtract(fine.cast(pa.int64()), pc.multiply(coarse.cast(pa.int64()), 1_000))
 

@@ -63,7 +63,10 @@ def unify_categories(column: Any) -> Any:
 
 
 def has_special_categories(data_type: Any) -> bool:
-    """Check whether a type is a dictionary whose extension type or time zone would be lost in Parquet or pandas."""
+    """Check whether an Arrow type is a dictionary whose value type would be lost in Parquet or pandas.
+
+    This applies if the values have a time zone, or have a UUID, period, or interval extension type.
+    """
     if not pa.types.is_dictionary(data_type):
         return False
     return is_plain_extension_type(data_type.value_type) or bool(getattr(data_type.value_type, "tz", None))
@@ -193,9 +196,10 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
 
 
 def _encode_as_integers(parts: list[Any], category_parts: list[Any]) -> Any:
-    """Encode each multi-part value as one integer, based on the positions of its parts in `category_parts`.
+    """Encode values that have several parts, such as an interval's two bounds, as one integer each.
 
-    The result is null for a value that has a part that isn't listed.
+    `parts` has one array per part, and `category_parts` lists the allowed values for each part. The integer combines
+    each part's position in its list. It is null if any part isn't in its list.
     """
     numbers = pa.scalar(0, pa.int64())
     for part, category_values in zip(parts, category_parts, strict=True):

@@ -1,7 +1,7 @@
 """Guesses whether a low-cardinality text column contains names, postal addresses, or national phone numbers.
 
-In a table such as orders, these values repeat just as category labels do. A guess only changes what a review proposes,
-and never blocks a step.
+Such PII can look like harmless category labels, because it repeats. For example, a customer's name occurs many times in
+a table of orders. A guess affects only the suggestions that Comity makes about a column, and never blocks a step.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Lists the data subjects (people) in the `comity/subject` column of a table of decisions about people.
+"""Lists the people (data subjects) whom a table's rows are about.
 
-Error messages never include a subject's ID. Importing this module imports pandas and pyarrow.
+Their IDs come from the column that the asset declares as `comity/subject`. This is used for tables that contain
+decisions about people. Error messages never include a person's ID. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations

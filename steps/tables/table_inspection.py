@@ -147,9 +147,10 @@ def inspect_table_value(value: Any) -> InspectedTable | None:
 
 
 def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
-    """Return a lazy value to pass to a writer, and a function that returns its row count after the write.
+    """Prepare to count a lazy table's rows without preventing it from being written.
 
-    The function is `None` if the value contains no table.
+    Returns a pair: the table to write in place of `value`, and a function to call after the write to get the row count.
+    The function is `None` if `value` contains no table.
     """
     if not is_batch_reader(value):
         inspected = inspect_table_value(value)

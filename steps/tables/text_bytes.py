@@ -97,8 +97,11 @@ class TextBytes:
     ) -> Any:
         """Return the words that contain the given byte positions, as an Arrow array.
 
-        A space ends a word, unless its position is in `joined`, or `with_groups` is true and the space is at most 11
-        bytes after a digit. If `multiline` is true, line breaks and tabs can also separate the groups within a word.
+        A space normally ends a word. The exceptions are:
+
+        - A space whose position is listed in `joined`.
+        - With `with_groups`, a space at most 11 bytes after a digit. This keeps a number that is written in groups
+          together. If `multiline` is also true, the same applies to line breaks and tabs.
         """
         if not len(positions):
             return pa.array([], pa.large_binary())

@@ -1,8 +1,8 @@
-"""Finds and deletes the tables of out-of-date versions in a DuckDB store and its separate databases.
+"""Deletes out-of-date asset versions, which predate a withdrawal of consent, from a DuckDB store.
 
-The separate databases contain the results of previews and non-default execution modes. Dropping a table leaves its rows
-in the file, so the whole database is rewritten. The version's entry stays in `comity.versions`, so that no earlier
-version becomes current and a retry finds the version again.
+This includes the store's separate databases for previews and non-default execution modes. Dropping a table leaves its
+rows in the file, so the whole database is rewritten. Each deleted version keeps its row in the `comity.versions` table.
+That row prevents an earlier version from becoming current, and lets a retry find the deleted version again.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 @dataclass(slots=True)
 class OutOfDateTables:
-    """The DuckDB tables that still store the rows of one out-of-date version.
+    """The DuckDB tables that still store one version that a withdrawal of consent has made out of date.
 
     Attributes:
-        tables: the names of the remaining tables, for each database that has the version's partition and so may contain
-            its rows.
-        slot: the asset partition under which these databases store the version.
-        skip_reason: an explanation of why another table may also contain the version's rows. If it is set, none of the
-            version's tables are deleted.
+        tables: a mapping from database file to the version's remaining tables in that file. Every database that stores
+            the version's partition has an entry, even if no tables remain.
+        slot: the asset and partition under which these databases store the version.
+        skip_reason: set if the version's rows may also be in a table that isn't listed, to explain why. In that case,
+            none of the version's tables are deleted.
     """
 
     version: OutOfDateVersion
@@ -57,12 +57,12 @@ class OutOfDateTables:
 def find_out_of_date_tables(
     store: Path, outdated: Mapping[tuple[str, str, int], OutOfDateVersion]
 ) -> list[OutOfDateTables]:
-    """Find the remaining tables of each out-of-date version whose partition the DuckDB store has an entry for.
+    """Find the DuckDB tables that still store versions that a withdrawal of consent has made out of date.
 
-    A returned version may have no tables left.
+    The result has an item for each such version whose partition is in the store, even if none of its tables remain.
 
     Args:
-        outdated: the out-of-date versions, keyed by asset, partition, and generation.
+        outdated: the out-of-date versions, keyed by asset, partition, and version sequence number.
 
     Raises:
         `FileError`: if a database cannot be read.

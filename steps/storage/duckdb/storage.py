@@ -138,13 +138,13 @@ class StagedTable:
 
 @dataclass(frozen=True, slots=True)
 class LoadedTable:
-    """A version that was read from DuckDB in one pass: its catalog entry (with the sidecar), rows, and digest.
+    """An asset version that was read from DuckDB in one pass: its rows, digest, and `comity.versions` entry.
 
     Attributes:
-        table: the rows. For a large version, this is a copy that is private to this process, or `None` if only the
-            digest was requested.
-        types: the serialized column types that the table had before it was stored. They are already applied to a large
-            version's copy.
+        table: the rows. For a large version, this is a temporary copy that is private to this process, or `None` if
+            only the digest was requested.
+        types: the serialized column types that the table had before it was stored. The copy of a large version already
+            has these types.
     """
 
     version: VersionEntry
@@ -390,9 +390,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
 
     def _commit_version(self, txn: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
-        """Commit the staged version whose table is called `name`, and return whether the commit took effect.
+        """Commit the staged version that is stored in the table `name`, and return whether that succeeded.
 
-        The result is also true if the version was already committed, or if a later version has superseded it.
+        It also counts as success if the version was already committed, or if a later version has superseded it.
         """
         new = parse_generation(sidecar)
         versions = list_partition_versions(txn.connection, slot, sidecars=False)
@@ -441,9 +441,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         self._delete_abandoned(slot, staged.content.version.name)
 
     def _delete_abandoned(self, slot: AssetPartition, name: str) -> None:
-        """Delete the staged version called `name` if it is too old to belong to a write that is still running.
+        """Delete staged versions that are so old that the write that created them can't still be running.
 
-        If `name` is empty, delete all of the partition's staged versions that are that old.
+        If `name` is given, only the version stored in that table is considered. Otherwise, all of the partition's
+        staged versions are.
         """
         with self._open_transaction() as txn:
             duckdb_versions.delete_abandoned_entries(
@@ -604,9 +605,10 @@ def _read_current(connection: Connection, slot: AssetPartition, folder: Path) ->
 
 
 def _read_version(connection: Connection, version: VersionEntry, folder: Path | None) -> LoadedTable:
-    """Read a version's rows and compute their digest.
+    """Read a version's rows from DuckDB, and compute their digest.
 
-    A large version is copied to a temporary file in `folder`. If `folder` is `None`, only its digest is computed.
+    The rows of a large version are copied to a temporary file in the directory `folder`. If `folder` is `None`, a large
+    version is hashed without keeping its rows.
     """
     from comity.steps.tables.digest import compute_table_digest
 

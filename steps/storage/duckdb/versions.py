@@ -1,15 +1,17 @@
 """The DuckDB store's SQL for listing, committing, pruning, and rolling back versions, and for creating views.
 
-    comity.versions                  one row per version: asset, partition, digest, sidecar, and number
+    comity.versions                  one row per version: asset, partition, digest, signed records, and number
     comity_versions.v_<random>       a version's rows, in an immutable table (large_<random> for a large version)
     <schema>.<name>                  a view of the current version, named after the last part of the asset key
 
-A version with the number 0 is staged. The other versions are numbered in the order in which they were created, using
-their generations if those are known. The current version is the highest-numbered version that was not rolled back. The
-remaining versions are retained.
+A staged version, which is written but not yet committed, has the number 0. Committed versions are numbered in creation
+order, using the sequence numbers from their materialization records where possible. The current version is the
+highest-numbered version that was not rolled back. The other versions are kept for rollbacks.
 
 To commit a version, the store assigns it a number and recreates the view in one transaction, without moving any rows.
-If a process other than the writer commits a version, the staged entry remains too, and both entries share one table.
+If a different process commits the version than the one that wrote it, `comity.versions` keeps the staged row alongside
+the committed row, and both point to the same table.
+
 The view of a partitioned asset contains all partitions, with their keys in the `comity_partition` column.
 
 Functions that modify the database must be called inside a transaction.
@@ -195,7 +197,8 @@ def list_partition_versions(
     The version-tracking tables must exist (see `has_version_tables` and `create_version_tables`).
 
     Args:
-        sidecars: whether to load the sidecars. Loading them makes DuckDB read the sidecars of all other partitions too.
+        sidecars: whether to load each version's signed records. Doing so makes DuckDB read the signed records of all
+            other partitions too.
 
     Raises:
         `FileError`: if `comity.versions` contains a row that Comity didn't write.
@@ -353,10 +356,11 @@ def commit_version(
     retain_count: int,
     now_ms: int,
 ) -> None:
-    """Make a staged version current by assigning it a number, and retain only `retain_count` earlier versions.
+    """Commit a staged version by giving it a version number, which normally makes it the current version.
 
-    If a later version is already current, the new version is numbered before it. The staged entry is not removed. The
-    caller must call `recreate_view` afterward.
+    If a later version is already current, the new version gets a lower number than that one. Only `retain_count`
+    earlier versions are kept. This function adds a row to `comity.versions`, and doesn't remove the row for the staged
+    version. The caller must call `recreate_view` afterward.
 
     Args:
         versions: the partition's committed versions.
@@ -393,7 +397,10 @@ def restore_version(
 
 
 def _prune_old_versions(connection: Connection, slot: AssetPartition, retain_count: int) -> None:
-    """Delete a partition's oldest versions, leaving `retain_count` earlier and `retain_count` rolled-back versions."""
+    """Delete a partition's oldest versions, keeping the current version and `retain_count` earlier ones.
+
+    Rolled-back versions are counted separately, so up to `retain_count` of them are kept as well.
+    """
     versions = [entry for entry in list_partition_versions(connection, slot, sidecars=False) if entry.number]
     previous = [entry for entry in versions if not entry.rolled_back][:-1]
     for group in (previous, [entry for entry in versions if entry.rolled_back]):

@@ -1,14 +1,16 @@
 """Uploads, reads, lists, and deletes copies for partners in an object store, such as S3, using `fsspec`.
 
-    <location>/<member>/<asset path>[/partition=<partition>].<suffix>.comity             the sidecar, replaced last
+Each copy consists of its data and a sidecar, which is a file of signed records that includes the data's digest:
+
+    <location>/<member>/<asset path>[/partition=<partition>].<suffix>.comity             the sidecar
     <location>/<member>/<asset path>[/partition=<partition>].<suffix>.versions/<digest>  the data, named by SHA-256
 
-Object stores can't rename objects, but they replace a single object atomically. The data is therefore uploaded under
-its own name first, and then the sidecar, which contains the data's digest, is replaced. The previous version's data is
-retained for readers that have already started reading it. Older versions are deleted.
+Object stores can't rename objects, but they replace a single object atomically. The data is therefore uploaded under a
+new name first, and the sidecar is replaced last. The previous version's data is retained for readers that have already
+started reading it. Older versions are deleted.
 
-Credentials come from `options` or the environment, and must never appear in a message. For that reason,
-`_translate_errors` is the only place that converts `fsspec` exceptions to Comity exceptions.
+Credentials come from the configured `fsspec` options or the environment, and must never appear in a message. For that
+reason, `_translate_errors` is the only place that converts `fsspec` exceptions to Comity exceptions.
 """
 
 from __future__ import annotations
@@ -107,9 +109,9 @@ class BucketExchange:
                     filesystem.rm_file(f"{folder}/{old_digest}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
-        """Delete the data of a copy's versions with the given digests, and return the digests that were found.
+        """Delete versions of the partners' copy `name` by digest, and return the digests that were found.
 
-        If `with_sidecar` is true, the copy's sidecar is deleted after the data.
+        If `with_sidecar` is true, the copy's file of signed records is deleted too, after the data.
 
         Raises:
             `FileError`: if the object store rejects a request, or may still retain the data.
@@ -159,9 +161,10 @@ class BucketExchange:
             return sorted(path.rpartition("/")[2] for path in deleted)
 
     def delete_earlier_versions(self, name: str, digest: str, *, unless_prefix: bytes) -> None:
-        """Delete all of a copy's versions except `digest`, as well as its noncurrent S3 object versions.
+        """Delete the earlier data of the partners' copy `name`, keeping only the version with the given `digest`.
 
-        Data that starts with the bytes `unless_prefix` is not deleted.
+        In S3, noncurrent object versions are deleted too. Any object whose content starts with the bytes
+        `unless_prefix` is kept.
         """
         from comity.steps.storage.exchange.object_versions import (
             S3_PERMISSIONS_HINT,
@@ -304,9 +307,10 @@ def _is_outage(error: BaseException) -> bool:
 
 
 def _delete_earlier_sidecars(filesystem: Any, path: str) -> None:
-    """Delete the noncurrent S3 object versions of a sidecar.
+    """Delete the noncurrent S3 object versions of a sidecar, the file of signed records that accompanies a copy.
 
-    An earlier sidecar may contain the digest's salt, which would let someone confirm a guess about the rows.
+    An old sidecar may contain the salt used to hash the data. With that salt, someone could confirm a guess about the
+    rows.
     """
     from comity.steps.storage.exchange.object_versions import delete_object_versions
 
@@ -366,7 +370,7 @@ def _download(filesystem: Any, path: str, location: str, bytes_max: int) -> byte
 
 
 def _fetch_sidecar(filesystem: Any, path: str) -> bytes | None:
-    """Download the sidecar at `path`, or return `None` if it doesn't exist."""
+    """Download a copy's file of signed records from `path`, or return `None` if it doesn't exist."""
     try:
         return bytes(filesystem.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))
     except FileNotFoundError:

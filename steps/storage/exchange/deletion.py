@@ -1,6 +1,7 @@
-"""Deletes partners' copies of out-of-date versions from shared directories and buckets, and notifies the node.
+"""Deletes out-of-date versions from the directories and buckets shared with partners, and notifies the node.
 
-A copy's sidecar identifies its version, so no table is opened.
+A version is out of date if it predates a withdrawal of consent. Each copy's version is identified from the signed
+records stored next to it, so no table is opened.
 """
 
 from __future__ import annotations
@@ -32,14 +33,16 @@ def delete_copies(
     """Delete the copies of one partition's out-of-date versions from all shared locations, and notify the node.
 
     Args:
-        names: the possible names of the copy.
-        source_path: the organization's own file, whose copy lock prevents copies from being written in the meantime.
+        names: the relative paths that the partition's copy may have in a shared location.
+        source_path: this organization's own file for the partition. It is locked during the deletion, so that no new
+            copies are made from it.
 
     Returns:
         The number of copies that were deleted.
 
     Raises:
-        `FileError`: if a location fails, is no longer configured, or has a copy whose version no sidecar identifies.
+        `FileError`: if a location fails or is no longer configured, or if a copy has no signed records that identify
+            its version.
         `NodeError`: if the node doesn't respond.
     """
     for member in {member for version in outdated for member in version.copied_to} & shared.locations.keys():
@@ -101,9 +104,10 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 def _delete_out_of_date_copy(
     exchange: Exchange, name: str, outdated: Sequence[OutOfDateVersion]
 ) -> Iterator[OutOfDateVersion]:
-    """Delete the copy called `name` if it is out of date, and yield each version that was deleted.
+    """Delete the partners' copy at the relative path `name` if it is one of the `outdated` versions.
 
-    In a bucket, any retained data of earlier out-of-date versions is deleted too.
+    A bucket may also hold data from earlier versions of the copy. Any such data that belongs to an `outdated` version
+    is deleted too. Each deleted version is yielded.
     """
     record = parse_materialization_record(exchange.read_sidecar(name) or b"")
     version_key = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None

@@ -1,4 +1,7 @@
-"""Defines the interface and copy lock for locations shared with partners, and implements shared directories.
+"""Defines `Exchange`, the interface for locations shared with partners, and implements it for directories.
+
+It also defines the lock that lets only one process at a time copy a file. Each copy has a sidecar, which is a file with
+the copy's signed records:
 
     <location>/<member>/<asset path>[/partition=<partition>].<suffix>            the copy
     <location>/<member>/<asset path>[/partition=<partition>].<suffix>.comity     the copy's sidecar
@@ -6,8 +9,9 @@
 See `steps/storage/exchange/bucket.py` for the layout in an object store. A copy's *name* is its path relative to the
 location.
 
-A reader always gets either the old or the new version, even if a writer exits partway through. In a directory, the new
-sidecar is first written to `.next/` under the digest of the new data, so a matching sidecar exists at all times.
+A reader always gets either the old or the new version, even if a writer exits partway through. To ensure this in a
+directory, the new sidecar is first written to `.next/`, named after the new data's digest. A reader can therefore
+always find a sidecar that matches the data.
 """
 
 from __future__ import annotations
@@ -72,15 +76,15 @@ class Exchange(Protocol):
         ...
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
-        """Replace a copy and its sidecar, so that readers get either the old version or the new version."""
+        """Replace a copy's data and its signed records (`sidecar`), so that readers never get a mix of versions."""
         ...
 
     def read_sidecar(self, name: str) -> bytes | None:
-        """Return the sidecar of the copy called `name`, or `None` if there is no sidecar."""
+        """Return the signed records stored next to the copy at the relative path `name`, or `None` if missing."""
         ...
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
-        """Read a copy and its sidecar, or return `None` if the copy doesn't exist.
+        """Read a copy's data and its signed records, or return `None` if the copy doesn't exist.
 
         Raises:
             `FileError`: if the copy cannot be read, or is too large.
@@ -88,7 +92,7 @@ class Exchange(Protocol):
         ...
 
     def iter_copy_names(self) -> Iterator[str]:
-        """Yield the names of all copies that have a sidecar, skipping hidden directories.
+        """Yield the relative path of every copy that has a file of signed records, skipping hidden directories.
 
         Files and directories beyond the first `LISTING_ENTRIES_MAX` are ignored, and a warning is logged.
         """
@@ -108,7 +112,9 @@ def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
 def lock_content_for_copy(
     source_path: Path, sidecar: bytes, data: bytes | None
 ) -> Generator[bytes | ContentWriter | None]:
-    """Acquire a file's copy lock, and yield the content to copy, or `None` if a later version has replaced it.
+    """Lock a file so that no other process copies it to partners, and yield the content to copy.
+
+    Yields `None` if the file now holds a later version than the one being copied.
 
     Args:
         data: the file's bytes, or `None` for a large or sealed file, which is read from `source_path` instead.
@@ -137,7 +143,10 @@ def acquire_copy_lock(source_path: Path) -> Generator[None]:
 
 
 def _open_content_writer(source_path: Path, sidecar: bytes) -> ContentWriter | None:
-    """Return a function that writes a copy of the file, or `None` if the file's sidecar no longer equals `sidecar`."""
+    """Return a function that writes a copy of the file at `source_path`, or `None` if that file was replaced.
+
+    The file counts as replaced if the signed records stored next to it no longer equal `sidecar`.
+    """
     with lock_folder(source_path.parent):
         return create_copy_writer(OpenFile(source_path)) if read_sidecar(source_path) == sidecar else None
 
@@ -220,9 +229,10 @@ class FolderExchange:
                 yield f"{Path(folder).relative_to(self.root).as_posix()}/{name}".removeprefix("./")
 
     def _on_listing_error(self, exc: OSError) -> None:
-        """Raise `FileError` for a failed listing, unless the directory is missing or is an unreadable subdirectory.
+        """Handle an error that occurred while listing a shared directory.
 
-        A subdirectory without read permission, such as a partner's, is skipped with a warning.
+        A missing directory is ignored. A subdirectory without read permission, such as a partner's, is skipped with a
+        warning. Any other error raises `FileError`.
         """
         if isinstance(exc, PermissionError) and exc.filename != str(self.root):
             log.warning("Skipping %s, which cannot be listed: %s", exc.filename, exc.strerror)
@@ -231,9 +241,9 @@ class FolderExchange:
 
 
 def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
-    """Yield the name of each copy whose sidecar appears in the first `LISTING_ENTRIES_MAX` paths of a listing.
+    """Yield the relative path of each copy in a directory listing, by finding the copies' `.comity` files.
 
-    Directory paths in `files` end with a slash.
+    Only the first `LISTING_ENTRIES_MAX` paths in `files` are examined. Directory paths must end with a slash.
     """
     for name in islice(files, LISTING_ENTRIES_MAX):
         if name.endswith(SIDECAR_SUFFIX):
@@ -247,7 +257,7 @@ def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
 
 
 def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMemoryFile | SealedFile:
-    """Return `file` with the sidecar's salt applied to its digest.
+    """Return `file` with its digest salted, using the salt from `sidecar`, the file's signed records.
 
     A sealed file contains its own salt, and is returned unchanged.
     """
@@ -255,10 +265,10 @@ def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMe
 
 
 def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
-    """Yield the sidecars in `.next/` that belong to copies being replaced, starting with the sidecar for `digest`.
+    """Yield the sidecars (files of signed records) that wait in `.next/` while their copies are being replaced.
 
-    The other sidecars are yielded too, because a sidecar may be named after a salted digest, which can't be computed
-    from the copy's data alone.
+    These files are named after their data's digest, so the one named `digest` comes first. The others follow, because
+    the right file may be named after a salted digest, which can't be computed from the data alone.
     """
     first = _get_pending_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_SUFFIX}"), STAGED_VERSIONS_MAX)):
@@ -267,5 +277,8 @@ def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
 
 
 def _get_pending_sidecar_path(path: Path, digest: str) -> Path:
-    """Return the temporary path of the new sidecar for a copy being replaced, named after the new data's digest."""
+    """Return the path where a copy's new signed records are kept while the copy is being replaced.
+
+    The file is named after `digest`, the digest of the new data.
+    """
     return path.parent / STAGING_FOLDER / f"{digest}{SIDECAR_SUFFIX}"

@@ -1,12 +1,12 @@
-"""Copies the assets listed in `publish` to partners once the node allows it, and retries pending copies.
+"""Copies the assets in a store's `publish` setting to partners once the node allows it, and retries failures.
 
 A copy that was refused or interrupted is *pending*, and the next read of the asset retries it. A marker file next to
-the source file records this state. For object stores, the marker also contains the digest of the most recently copied
-sidecar, so that reading your own asset needs no network access.
+the source file records this state. For object stores, the marker also identifies the last version that was copied, by
+the digest of its signed records. Reading your own asset therefore needs no network access.
 
-If a release requires approval of each version, the node lists the versions to retain, and `write_approved_copies`
-copies a version once it is approved. A delivery marker next to the retained versions records the last version that each
-recipient received.
+A policy can require approval of each version before its release. The node then says which versions to keep on disk, and
+`write_approved_copies` copies a version once it is approved. A second marker file, next to those versions, records the
+last version that each recipient received.
 
 The node is notified before each copy is made. `comity node doctor` uses these notifications to report assets that are
 published only because of a wildcard in `publish`.
@@ -112,11 +112,11 @@ class CopyFailedError(FileError):
 
 @dataclass(frozen=True, slots=True)
 class PartnerCopies:
-    """The writer of partners' copies for one partition of a published asset.
+    """Copies one partition of an asset to the locations that are shared with partners.
 
     Attributes:
         asset: the full asset ID.
-        pattern: the entry in `publish` that matches the asset.
+        pattern: the pattern in the store's `publish` setting that matches the asset.
         name: the copy's relative path in each shared location.
         asset_copy_name: the relative path that represents all of the asset's partitions.
         source_path: the organization's own file, which is the source of the copies.
@@ -237,13 +237,18 @@ class PartnerCopies:
         sealed: bool = False,
         outdated: set[OutOfDateVersion] | None = None,
     ) -> tuple[bytes, Sequence[CodedReason]]:
-        """Ask the node to release a version to a member, and update the versions retained on disk for approval.
+        """Ask the node whether a member may receive a copy of a version.
+
+        The node's response can also list the versions to keep for approval. The files on disk are updated to match that
+        list.
 
         Args:
-            outdated: a set to which the previous version is added if its copy must be deleted.
+            outdated: an output set. If the member's existing copy is out of date and must be deleted, its version is
+                added.
 
         Returns:
-            The sidecar for the member's copy and no causes, or an empty sidecar and the causes of the refusal.
+            A pair: the signed records to store with the member's copy, and the causes of a refusal. Exactly one of the
+                two is empty.
         """
         retained_digests = self._list_retained_digests()
         response = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))
@@ -299,12 +304,17 @@ class PartnerCopies:
         )
 
     def needs_copying(self, sidecar: bytes, *, recovered: bool) -> bool:
-        """Check whether a read of the asset must also write its copies for partners.
+        """Check whether partners' copies of a version that was just read need to be written or refreshed.
 
-        If a marker file exists, copies are needed unless the marker contains this sidecar's digest. Without a marker,
-        they are needed if a shared directory has a copy without this version's sidecar. If this read committed the
-        version (`recovered`), they are also needed for a directory without a copy, and for any bucket. Otherwise,
-        reading an asset that was never published doesn't publish it.
+        `sidecar` contains the version's signed records. A local marker file can record the digest of the last signed
+        records that were copied. If that file exists, copying is needed unless its digest matches. Otherwise, copying
+        is needed in these cases:
+
+        - A shared directory has a copy, but not with this version's signed records.
+        - The read completed an interrupted write (`recovered`), and a shared directory has no copy.
+        - The read completed an interrupted write, and a shared location is a bucket.
+
+        An ordinary read therefore doesn't publish an asset that was never published.
         """
         marker = read_file(self._get_marker_path(), MARKER_BYTES_MAX)
         if marker is not None:
@@ -388,9 +398,9 @@ def _request_release(client: NodeClient, request: ReleaseRequest) -> ReleaseResp
 
 
 def _parse_materialization_id(sidecar: bytes | None) -> bytes | None:
-    """Return the ID of the materialization record that a sidecar refers to, or `None` if `sidecar` is `None`.
+    """Return the materialization record's ID from `sidecar`, the contents of a version's `.comity` file.
 
-    Bytes that aren't a valid sidecar are returned unchanged.
+    If `sidecar` is `None` or can't be parsed, it is returned unchanged.
     """
     try:
         return decode_sidecar(sidecar or b"").actuation

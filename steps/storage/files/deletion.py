@@ -1,6 +1,7 @@
-"""Finds and deletes your organization's files of out-of-date versions, for `comity node prune --out-of-date`.
+"""Finds and deletes the files of out-of-date versions, for `comity node prune --out-of-date`.
 
-Only sidecars are opened, never the data files.
+A version is out of date if it predates a withdrawal of consent. This module handles your organization's own files. It
+identifies their versions from the `.comity` files of signed records, and never opens the data files.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ VersionKey = tuple[str, str, int]
 
 @dataclass(slots=True)
 class OutOfDateFiles:
-    """The files in a directory that store one out-of-date version.
+    """The files in a directory that store one version that a withdrawal of consent has made out of date.
 
     Attributes:
-        paths: the files that have a sidecar.
-        results: the files that were retained for an approval.
-        skip_reason: an explanation of why the sidecars may not identify the out-of-date files correctly. If it is set,
+        paths: the data files that have a `.comity` file of signed records next to them.
+        results: the copies that were retained for an approval.
+        skip_reason: set if the `.comity` files may not describe the data files correctly, to explain why. In that case,
             none of the version's files are deleted.
     """
 
@@ -50,7 +51,7 @@ class OutOfDateFiles:
     def delete(self, client: NodeClient) -> int:
         """Delete the version's files, have the node record the deletion, and return the number of files deleted.
 
-        The sidecars are deleted last, so that a retry can still find the version.
+        The `.comity` files, which identify the version, are deleted last, so that a retry can still find the version.
 
         Raises:
             `FileError`: if a file cannot be deleted.
@@ -68,7 +69,10 @@ class OutOfDateFiles:
         return deleted_count
 
     def _unlink_if_unchanged(self, path: Path, file: Path) -> bool:
-        """Delete `file`, unless a writer has put another version at `path` since the files were listed."""
+        """Delete `file`, which is either the data file `path` or its `.comity` file of signed records.
+
+        Nothing is deleted if another version has been written to `path` since the out-of-date files were listed.
+        """
         with lock_folder(path.parent if _is_current_file(path) else path.parent.parent):
             is_same = path in self.results or _read_version_key(path) == get_version_key(self.version)
             if not is_same or not file.is_file():
@@ -88,13 +92,13 @@ def get_version_key(version: OutOfDateVersion) -> VersionKey:
 def find_out_of_date_files(
     root: Path, outdated: Mapping[VersionKey, OutOfDateVersion], retained: Collection[tuple[str, str, str]]
 ) -> list[OutOfDateFiles]:
-    """Find the remaining files of each out-of-date version whose partition is stored under `root`.
+    """Find the files under `root` that still store versions that a withdrawal of consent has made out of date.
 
-    A returned version may have no files left.
+    The result has an item for each such version whose partition is under `root`, even if none of its files remain.
 
     Args:
-        retained: the asset, partition, and digest of each version that is still retained for an approval. These files
-            are skipped, because they may have the same bytes as an out-of-date version.
+        retained: the asset, partition, and digest of each version that must still be kept for an approval. Such a
+            version can have the same bytes as an out-of-date one, so its file is explicitly skipped.
 
     Raises:
         `FileError`: if a directory cannot be listed.
@@ -135,9 +139,10 @@ def _is_current_file(path: Path) -> bool:
 
 
 def _explain_stale_sidecar(path: Path, outdated: OutOfDateFiles) -> str:
-    """Return the reason why the current file's sidecar may be stale, or an empty string if it is reliable.
+    """Explain why the signed records next to an asset's current file may not describe that file's data.
 
-    The sidecar may be stale if the file could have been overwritten without a record, or if a write is still staged.
+    There are two possible reasons: the file may have been overwritten without a new record, or a write is still staged.
+    If neither applies, the result is an empty string.
     """
     if path in outdated.paths and _is_current_file(path) and outdated.version.may_be_replaced:
         return (

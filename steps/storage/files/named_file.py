@@ -81,11 +81,12 @@ def require_unrestricted_permit(permitted: PermittedOutput) -> None:
 class NamedFileStore(Files):
     """A store that maps every asset to the single file `name` in the directory `base`.
 
-    For a partner's asset, that file is the partner's copy, and its sidecar is next to it.
+    For a partner's asset, that file is the copy received from the partner, with a file of signed records next to it.
 
     Attributes:
         raw_media_type: the media type of a file that is not parsed as a table, or an empty string for a table.
-        restricts_written: see `FilesStorage`.
+        restricts_written: whether a file that exceeds its permit is reduced to the permitted part instead of discarded.
+            See `FilesStorage`.
     """
 
     makes_copies: ClassVar[bool] = False

@@ -105,9 +105,9 @@ class InPlaceSealer:
     def _find_version_to_seal(
         self, address: str, sidecars: list[bytes], *, is_unencrypted: bool
     ) -> MaterializationRecord | None:
-        """Return the record of a version that a policy requires to be sealed, or `None` if there is no such version.
+        """Find a partition version that a policy requires to be sealed, and return its materialization record.
 
-        The candidates are the versions described by `sidecars`, which all belong to one partition.
+        `sidecars` contains the signed records of each candidate version. Returns `None` if no candidate must be sealed.
         """
         bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
@@ -245,9 +245,10 @@ def _seal_and_verify(file: InMemoryFile, materialization: MaterializationRecord,
 
 
 def _replace_if_unchanged(path: Path, original_stat: os.stat_result, data: bytes) -> None:
-    """Replace a file's content with `data`, or raise `FileError` if another writer has replaced the file meanwhile.
+    """Replace a file's content with `data`, or raise `FileError` if another process replaced the file meanwhile.
 
-    The check is needed because writers of copies don't take a lock that other processes can see.
+    A lock can't replace this check, because processes that write copies for partners hold no lock that this process can
+    see.
     """
 
     def write(file: BinaryIO) -> None:

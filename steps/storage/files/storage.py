@@ -92,8 +92,8 @@ class PreparedFile:
     Attributes:
         stream_writer: a function that streams a large file's content. If it is set, `data` is empty.
         adopted: whether the step wrote the file directly.
-        permit_violation: the error to raise if the content is known, before staging, to be an invalid table or to
-            exceed its permit.
+        permit_violation: an error to raise later. It is set if the content is already known to be an invalid table or
+            to exceed its permit.
         restricted: a description of the data that was removed from a file that the step wrote directly.
         sealed: the header and key with which to encrypt the staged file.
         salt: the salt for the file's digest, or empty for an unsalted digest.
@@ -109,7 +109,10 @@ class PreparedFile:
 
     @property
     def unsealed_salt(self) -> bytes:
-        """The salt to store next to the file. It is empty for a sealed file, whose salt is only in the ciphertext."""
+        """The digest's salt, if it must be stored next to the file.
+
+        This is empty for a sealed file, which stores its salt only inside the ciphertext.
+        """
         return self.salt if self.sealed is None else b""
 
     @property
@@ -234,8 +237,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     """Storage for asset versions as files of a single format under one directory.
 
     Attributes:
-        restricts_written: whether a table that a step wrote directly is restricted, instead of discarded, when it
-            exceeds its permit. By default, it is restricted only if the permit replaces values or filters rows.
+        restricts_written: what to do when a file that a step wrote directly contains more than its permit allows. If
+            true, the excess data is withheld. If false, the whole file is discarded. The default acts as true only if
+            the permit replaces values or filters rows.
     """
 
     asset_folder: AssetFolder
@@ -311,8 +315,10 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     ) -> PreparedFile:
         """Check a file that a step wrote against its permit, and return the content that may be staged.
 
-        A file that exceeds the permit is reduced to its permitted part. A compliant Parquet file is rewritten if the
-        permit withholds any data. Other compliant files are returned unchanged.
+        - A file that exceeds the permit is reduced to its permitted part.
+        - A compliant Parquet file is rewritten if the permit withholds any data, because withheld values could remain
+          in the file's metadata.
+        - Any other compliant file is returned unchanged.
 
         Raises:
             `UnwritableError`: if the file exceeds its permit, and restricting it is disabled or impossible.
@@ -534,7 +540,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             self.asset_folder.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
-        """Check whether a staged file duplicates the current version's plaintext under an unrecorded seal."""
+        """Check whether a staged file is a redundant copy of the current version that the node didn't record.
+
+        Such a file has the same plaintext as the current version, but isn't encrypted in the way that the
+        materialization record specifies.
+        """
         record, seal = (
             parse_materialization_record(sidecar),
             file.heading.seal if isinstance(file, SealedFile) else None,

@@ -232,7 +232,10 @@ class Files(Store):
         slot: AssetPartition,
         found: StoredVersion[FormattedFile],
     ) -> CopyOutcome:
-        """After reading one of your own versions, retry its copies for partners if they were interrupted or refused."""
+        """Retry copying a version to partners, if an earlier attempt was interrupted or refused.
+
+        This is called after a step reads one of your organization's own versions.
+        """
         file = found.content.file
         # A version that was written in a preview or a non-default execution mode is not copied to partners.
         copies = (
