@@ -1,6 +1,7 @@
-"""Tracks this node's cursor in each peer's governance records, and detects when a pull has caught up.
+"""Tracks how far this node has read each peer's governance records, such as credentials and policies.
 
-The records are pulled one page at a time. The functions run in the node's worker thread.
+The node pulls these records one page at a time and saves its position, called a *cursor*. This module also detects when
+the node has caught up with a peer. The functions run in the node's worker thread.
 
 Spec: docs/spec/peer.md section 5.
 """
@@ -22,7 +23,10 @@ READER_VERSION: Final = 2
 
 
 def get_feed_cursor(core: CoalitionCore, peer: str) -> FeedCursor | None:
-    """Return the position up to which this release has read a peer's governance records, or `None`."""
+    """Return how far this node has read a peer's governance records, such as credentials, or `None` if unknown.
+
+    The position is reset when a Comity upgrade accepts records that were rejected before (see `READER_VERSION`).
+    """
     return core.store.get_cursor(_build_cursor_name(peer), core.coalition)
 
 
@@ -39,9 +43,10 @@ def build_feed_request(core: CoalitionCore, peer: str) -> bytes:
 
 
 def admit_next_batch(core: CoalitionCore, records: Sequence[bytes], position: int, source: str) -> int:
-    """Verify and store the next batch of a peer's records in one transaction, and return the next position.
+    """Verify and store the next batch from a list of a peer's records, and return the index at which to continue.
 
-    Call `CoalitionCore.notify_requester_of_new_records` after the last batch, so that deferred intents are rechecked.
+    The batch is stored in one transaction. Call `CoalitionCore.notify_requester_of_new_records` after the last batch,
+    so that deferred intents are rechecked.
 
     Raises:
         `DecodeError`: if an item is not a valid record. In that case, none of the batch is stored.
@@ -63,10 +68,11 @@ def advance_feed_cursor(core: CoalitionCore, peer: str, page: PageFrame) -> bool
 
 
 def finish_pull_round(core: CoalitionCore, member: str, page: PageFrame) -> None:
-    """Update whether this node has caught up with a member, after reading the member's last page of records.
+    """Note whether this node has caught up with a member, after reading the last page of that member's records.
 
-    A page that stays at position 0 contains only epochs, which means that the member considers this organization to
-    have left the coalition. If the organization is admitted again, this node must first read the remaining records.
+    The node has caught up unless the page's position is 0. A member sends such a page, which contains only epochs, if
+    it considers this organization to have left the coalition. If this organization is admitted again, the node must
+    first read the records that were left out.
     """
     if page.position:
         core.voter.mark_synced(member)

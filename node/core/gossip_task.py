@@ -155,16 +155,16 @@ class GossipTask:
 def choose_fallback_nodes(
     own_node: str, subject: bytes, connected: Iterable[str], round_index: int = 0
 ) -> list[str]:
-    """Choose the nodes to query for announced records when the author of the gossip notice is not connected.
+    """Choose other nodes from which to fetch records when the node that announced them is not connected.
 
-    The choice is deterministic, but depends on the querying node and on the records. If all nodes queried the same few
-    nodes, those few could withhold a record from everyone.
+    The choice is deterministic, but differs for each requesting node and each request. If all nodes queried the same
+    few nodes, those few could withhold a record from everyone.
 
     Args:
-        own_node: the node that is querying.
-        subject: the records or the asset partition that it is requesting.
-        round_index: the number of earlier rounds that failed. Each round uses the next nodes in the order, wrapping
-            around at the end.
+        own_node: the name of the requesting node.
+        subject: bytes that identify the requested records or asset partition.
+        round_index: the number of earlier attempts that failed. Each attempt moves on to the next few connected nodes,
+            and starts over after the last one.
     """
     ranked = sorted(connected, key=lambda name: sha256(encode([own_node, subject, name])))
     begin = round_index * FALLBACK_NODES_MAX
@@ -214,10 +214,10 @@ class PendingPulls:
 
 
 def find_missing_records(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
-    """Return the records and heads (latest versions) in a member's gossip notice that this node should pull.
+    """Return the records and asset versions that this node should fetch after receiving a member's gossip notice.
 
-    A record is needed if this node lacks it. A head is needed if this node knows an older head of the same partition,
-    or no head of the asset at all.
+    A record is fetched if this node lacks it. A partition's latest version is fetched if this node has only an older
+    version of that partition, or has no version of the asset at all.
 
     Raises:
         `DecodeError`: if the payload is not a notice.

@@ -1,14 +1,14 @@
 """Finds the latest version of each partition, in production or a preview, and detects outdated intents.
 
-A *head* is the latest materialization record that this node knows for a partition. The head determines which generation
-(version number) is requested next, and which version a step reads. A materialization record without a permit must never
-become a head, regardless of who signed it.
+A *head* is the latest materialization record that this node knows for a partition. It determines which version a step
+reads, and which *generation* (version number) the next write requests. A materialization record without a permit must
+never become a head, regardless of who signed it.
 
-Generations only increase. If the latest version was rolled back, an earlier version takes its place, but the next
-version still gets the generation after the highest one.
+Generations only increase. After a rollback, an earlier version becomes the head, but the next write still continues
+from the highest generation so far.
 
-Each environment has its own heads. A partition's generations are numbered across all environments, because a version's
-identity (asset, partition, and generation) doesn't include the environment.
+Each environment has its own heads, but all environments share one sequence of generations per partition. The reason is
+that a version is identified only by its asset, partition, and generation.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ Partitions: TypeAlias = str | Collection[str] | None
 
 
 def iter_new_heads(record_set: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
-    """Yield the new heads (latest versions of partitions) that result from the records that just arrived.
+    """Yield a `Head`, which marks a partition's latest version, for each version that new records complete.
 
-    If a materialization record's permit or intent is missing, the record becomes a head when they arrive.
+    A version is complete once the node has its materialization record, its permit, and its intent, in whichever order
+    they arrive.
     """
     seen: set[bytes] = set()
     for record in arrived:
@@ -90,11 +91,13 @@ def _read_stored_heads(core: BaseCore, name: str, partitions: Partitions) -> lis
 def list_effective_heads(
     core: BaseCore, asset: str, partition: str | None = None, realm: str = PRODUCTION
 ) -> list[Head]:
-    """List the latest version (head) of each of an asset's partitions, as seen by a step in the given environment.
+    """List the latest version of each of an asset's partitions, as seen by a step in the given environment.
 
-    Versions that were rolled back are ignored. A preview sees its own versions, and falls back to production for the
-    partitions that it has not written. A step in a lower-impact execution mode (see
-    `comity.protocol.decision_inputs.execution_modes`) sees whichever of the two is newer.
+    Versions that were rolled back are ignored. Outside production, the result depends on the kind of environment:
+
+    - A preview sees its own versions, and falls back to production for the partitions that it has not written.
+    - A step in a lower-impact execution mode, such as a sampled run, sees either that mode's version or the production
+      version, whichever is newer (see `comity.protocol.decision_inputs.execution_modes`).
     """
     newest = {head.partition: head for head in list_environment_heads(core, asset, partition, PRODUCTION)}
     if realm != PRODUCTION:
@@ -106,9 +109,10 @@ def list_effective_heads(
 
 
 def find_latest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> dict[C, bytes]:
-    """Return the record IDs of a partition's latest version, keyed by the core of each coalition that has it.
+    """Find a partition's latest version across coalitions, and return its record ID in each coalition that has it.
 
-    The latest version is the one with the highest generation, and generations are numbered across all coalitions.
+    The latest version is the one with the highest version number, because all coalitions share one numbering. The
+    result is keyed by each coalition's core (the object that manages its records).
     """
     heads = {core: head for core in cores for head in list_effective_heads(core, asset, partition, realm)}
     highest = max((head.generation for head in heads.values()), default=0)
@@ -116,9 +120,10 @@ def find_latest_heads(cores: Iterable[C], asset: str, partition: str, realm: str
 
 
 def find_readable_head(core: BaseCore, head: Head) -> Head | None:
-    """Return the latest version of a partition that this organization can read, starting from `head`.
+    """Given a partition's latest version (`head`), return the newest version that this organization may read.
 
-    Returns `None` if the asset belongs to a partner that has not yet approved any version for this organization.
+    The result can be older than `head` if a partner approves each version before sharing it. Returns `None` if that
+    partner has not yet approved any version for this organization.
     """
     record_set, member = core.record_set, core.identity.member
     is_copy = record_set.epoch.find_asset_writer(head.asset) != member
@@ -157,10 +162,11 @@ def _is_preview_closed(record_set: RecordSet, version: bytes) -> bool:
 
 
 def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
-    """Return the IDs of the versions that the next write in an environment would replace, keyed by partition.
+    """Return the IDs of the versions that an asset's next write in an environment would follow, keyed by partition.
 
-    These IDs become each partition's `previous` field in an intent. A version that is created in a lower-impact
-    execution mode refers to the production version, but doesn't replace it.
+    An intent lists these IDs in its `previous` fields. Normally, the write replaces those versions. In a lower-impact
+    execution mode, such as a sampled run, the IDs are those of the production versions, and the write doesn't replace
+    them.
     """
     target_realm = PRODUCTION if realm in ISOLATED_ENVIRONMENTS else realm
     return {
@@ -188,10 +194,10 @@ def resolve_effective_head(record_set: RecordSet, head: Head) -> Head | None:
 def _find_related_materializations(
     record_set: RecordSet, record: AnyRecord
 ) -> list[VerifiedRecord[MaterializationRecord]]:
-    """Return the materialization records that may become the latest version now that `record` has arrived.
+    """Return the materialization records that may become a partition's latest version now that `record` has arrived.
 
-    These are the record itself if it is a materialization record, or the records written under it if it is a permit or
-    an intent.
+    - For a materialization record, the result is that record.
+    - For a permit or an intent, the result is the materialization records that were written under it.
     """
     if has_body_type(record, MaterializationRecord):
         return [record]
@@ -210,9 +216,14 @@ def _can_be_head(
 ) -> bool:
     """Check whether a materialization record is eligible to be the latest version (head) of its partition.
 
-    The asset's writer must have committed the version under its own permit, in an epoch of this coalition. The permit's
-    intent must be the writer's, and must list the version's asset, partition, and generation. The votes are checked
-    later, when the lineage is used.
+    All of the following must be true:
+
+    - The asset's writer committed the version.
+    - The version's permit and intent both belong to that writer.
+    - The permit was issued in an epoch of this coalition.
+    - The intent lists the version's asset, partition, and version number.
+
+    The permit's votes are not checked until the version's lineage is used.
     """
     body = record.body
     if record.header.outcome != "promoted" or record.header.coalition != coalition:
@@ -232,7 +243,10 @@ def _can_be_head(
 
 
 def _includes_version_slot(group: PartitionGroup, body: MaterializationRecord) -> bool:
-    """Check whether an intent's partition group lists a materialization's asset, partition, and generation."""
+    """Check whether a group of an intent's outputs includes the version that a materialization record describes.
+
+    The asset, partition, and version number must all match.
+    """
     if group.asset != body.asset:
         return False
     index = group.find_partition_index(body.partition)
@@ -279,7 +293,11 @@ def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
 
 
 def _has_newer_outputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Check whether a version that an intent would create already exists, or the one it would replace has changed."""
+    """Check whether an intent's outputs have changed since the intent was created.
+
+    This is the case if a version number that the intent requests is already taken, or if the version that it would
+    replace is no longer the latest.
+    """
     for group in intent.body.classes:
         partitions = {item.partition for item in group.items}
         highest = get_highest_generations([core], group.asset, partitions)

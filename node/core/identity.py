@@ -26,10 +26,11 @@ class NodeIdentity:
     """The names and keys of this node in one coalition.
 
     Attributes:
-        member: the organization's trust domain.
-        node: the node's SPIFFE ID.
+        member: the organization's member ID, which is a domain name.
+        node: the node's name, as a SPIFFE ID.
         automation: the ID of the default credential for runs that don't specify one, if it is configured.
-        previous_keys: the node's earlier keys, which are needed for ballots in an epoch that lists one of them.
+        previous_keys: the node's earlier keys. An epoch may still list one of them as the key with which this node
+            votes on the next epoch.
     """
 
     member: str

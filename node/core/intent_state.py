@@ -1,8 +1,12 @@
-"""The extra state that a node stores with its own intents, because it can't be derived from the records later.
+"""Defines the extra state that a node stores with its own intents, because records don't contain it.
 
-The state includes the launch ticket, the execution modes that were considered, the abstentions, and the cross-coalition
-inputs. A launch ticket doesn't refer to any intent. The forecast for an execution mode depended on the records that the
-node had at the time. A member that abstains signs nothing.
+The state includes:
+
+- The launch ticket, because a ticket doesn't refer to any intent.
+- The predicted outcome for each execution mode, because the prediction depended on the records that the node had at the
+  time.
+- The members that abstained from voting, because an abstention is not signed.
+- The versions that the step read from other coalitions.
 """
 
 from __future__ import annotations
@@ -32,9 +36,11 @@ class IntentState:
         declined: the reasons given by the members that didn't vote on the last vote request. Saved when the intent is
             finished.
         together_with: the hex IDs of all of the step's intents, if several coalitions decide on the step.
-        crossed: the version slots of the intent's cross-coalition inputs, keyed by origin ID in hex.
-        column_copies: the column copies that the step had detected when it submitted the intent.
-        later_copies: the column copies that the step listed in its next intent.
+        crossed: the input versions from other coalitions, each as its writer, asset, partition, and version number. The
+            keys are the opaque hex IDs by which the intent refers to those inputs.
+        column_copies: the output columns that the step had identified as copies of input columns when it submitted this
+            intent.
+        later_copies: the copied columns that the step reported afterward, in its next intent.
     """
 
     ticket: bytes = b""

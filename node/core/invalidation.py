@@ -1,6 +1,6 @@
-"""Signs and logs this node's records about invalidated versions, which retract them and taint derived versions.
+"""Signs the records that retract an invalidated version and mark the versions derived from it as tainted.
 
-The node's other coalitions are also notified.
+The invalidation is also propagated to the node's other coalitions.
 
 Spec: docs/spec/crossing.md section 5.
 """
@@ -49,10 +49,11 @@ INVALIDATED_ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 def build_invalidation_records(
     core: BaseCore, may_roll_back_to: Callable[[VerifiedRecord[MaterializationRecord]], bool]
 ) -> list[SignedRecord]:
-    """Sign and log the records that retract invalidated versions or taint derived ones, a few versions per call.
+    """Sign the records that retract invalidated versions or mark derived versions as tainted.
 
-    Nothing is signed until the epoch's taxonomy and policies have arrived, because adverse records, such as failure
-    reports, can't be evaluated without them.
+    Each call handles a few of the queued versions, and writes its actions to the application log. Nothing is signed
+    until the node has the current taxonomy and policies, because reports against a version can't be evaluated without
+    them.
     """
     to_recheck, record_set, store = core.versions_to_recheck, core.record_set, core.store
     if not to_recheck or record_set.get_governance() is None:
@@ -102,10 +103,13 @@ def build_invalidation_records(
 def _iter_origin_validity(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[VersionValidity, bytes]]:
-    """Yield `(validity, origin ID)` for each of a version's inputs from other coalitions.
+    """Yield the validity of each input that a version read from another coalition, paired with the input's ID.
 
-    The validity is the input's status in its own coalition. If a table may have retained rows from its previous
-    version, and that version is out of date, it is yielded as an input too.
+    The validity is the input's status in its own coalition. The ID is the opaque *origin* by which the version's intent
+    refers to the input.
+
+    A table may also retain rows from its own previous version. If that previous version is out of date, it is yielded
+    as if it were an input.
     """
     now, others = core.clock.now(), core.coalitions.list_other_cores(core)
     if (before := find_retained_rows_source(core, version)) is not None and is_version_out_of_date(
@@ -125,7 +129,10 @@ def _iter_origin_validity(
 
 
 def _can_resolve_all_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Check whether the node can inspect all of a version's inputs from other coalitions, which may be unavailable."""
+    """Check whether the node can look up every input that a version read from other coalitions.
+
+    A lookup can fail, for example, because the other coalition is unavailable.
+    """
     input_records = (
         core.coalitions.find_versions_in_slot(slot) for _, slot in iter_cross_coalition_inputs(core, version)
     )
@@ -135,8 +142,8 @@ def _can_resolve_all_origins(core: BaseCore, version: VerifiedRecord[Materializa
 def propagate_invalidation(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Have the node's other coalitions recheck everything that was derived from an invalidated version.
 
-    If the version failed verification in this coalition, a failure report is also published for its records in the
-    other coalitions.
+    The version itself may also be recorded in those coalitions. If it failed verification in this coalition, a failure
+    report is published in each of them too.
     """
     slot, now = get_version_slot(version), core.clock.now()
     if (
@@ -168,9 +175,9 @@ def propagate_invalidation(core: BaseCore, version: VerifiedRecord[Materializati
 
 
 def sign_out_of_date_report(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> SignedRecord:
-    """Sign a report that a version is out of date because a person's withdrawal of consent affects it.
+    """Sign a report that a version is out of date because a person has withdrawn their consent.
 
-    The report includes a number, to distinguish it from an earlier report that was just revoked.
+    The report includes a sequence number, so that it differs from an otherwise identical report that was just revoked.
     """
     number = len(core.record_set.list_adverse_records({version.id}))
     return _sign_failed_verification(
@@ -206,9 +213,10 @@ def group_check_results(
 
 
 def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    """Copy a version's failed asset checks to its records in other coalitions that lack them.
+    """Copy a version's failed asset checks to the other coalitions in which that version is recorded.
 
-    After a restore, a failed check may exist only in the coalition in which a partner sent its record back.
+    A check is copied only where it is missing. This can happen after a restore from backup, because a partner sends a
+    lost check result back only in its own coalition.
     """
     for other, counterpart in core.coalitions.find_counterpart_records(core, version):
         counterpart_results = group_check_results(other, counterpart)

@@ -1,8 +1,11 @@
-"""Recovers this node's own records from peers after a restore or power failure, and serves peers that do the same.
+"""Recovers this node's lost records from other nodes, and helps other nodes recover theirs.
 
-A store that is a copy, or that was not closed before the machine went down, gets a new incarnation ID and may lack its
-newest records. Governance records come back through the regular pull. The node requests all other records once from
-every member. Recovered records serve only as history, so the node never resumes an intent, permit, or vote from them.
+A store may lack its newest records if it was restored from a copy, or if the machine went down before the store was
+closed. In both cases, the store gets a new *incarnation ID*, which triggers the recovery.
+
+Governance records, such as credentials and policies, come back through the regular sync with other nodes. The node
+requests all other records once from every member. Recovered records serve only as history, so the node never resumes an
+intent, permit, or vote from them.
 """
 
 from __future__ import annotations
@@ -39,9 +42,10 @@ _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execu
 
 
 def determine_loss_start_time(core: CoalitionCore) -> int:
-    """Determine and save the time from which this store may be missing its own node's records.
+    """Determine and save the time after which this node's own records may be missing from its store.
 
-    Call this function before the node writes any records.
+    Records can be lost through a restore from backup or a power failure. Call this function before the node writes any
+    new records.
     """
     store, coalition = core.store, core.coalition
     loss = store.find(RecordLossRow, coalition)
@@ -81,9 +85,10 @@ def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor 
 
 
 def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Return the IDs of the intents that this organization voted on in `records` but that the store lacks.
+    """Given records recovered from a peer, return the IDs of the intents that must be recovered too.
 
-    A report needs these intents to build its rows.
+    These are the intents that this organization's recovered votes refer to and that the store lacks. An audit report
+    needs them to list those votes.
     """
     headers = (record.header for record in map(decode_record, records))
     votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))
@@ -107,7 +112,10 @@ def save_recovery_progress(
 
 
 def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
-    """Return the lost records that a peer requests, plus other members' votes on the decisions among them."""
+    """Return a page of the records that a peer's organization wrote and that the peer may have lost.
+
+    For each permit or refusal in the page, the other members' votes are included too.
+    """
     member = get_member_id(peer)
     records = [
         record

@@ -1,9 +1,9 @@
-"""Runs a node's side of the ballots on the next epoch, by publishing its votes and adopting the chosen epoch.
+"""Runs this node's part in *ballots*, the rounds of voting in which nodes choose the next epoch.
 
-This module also tracks the drafts and the records of invitees, and delays voting after a restore.
+This module publishes the node's votes and adopts the chosen epoch. It also tracks the draft epochs and the records that
+invited organizations have signed, and it delays voting after a restore from backup.
 
-The functions run in the node's worker thread. The node's ballot statements are written to disk before any peer receives
-them.
+The functions run in the node's worker thread. Each vote is written to disk before any peer receives it.
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -52,14 +52,17 @@ class EpochChooser:
         self._machine.update_certificate(identity)
 
     def get_ballot_resume_time(self) -> int | None:
-        """Return when this organization can take part in ballots again, or `None` if it can already.
+        """Return when this organization can vote on the next epoch again, or `None` if it can already.
 
         See `EpochDrafts.get_voting_resume_time`.
         """
         return self._machine.get_voting_resume_time(self._core.clock.now())
 
     def get_invitee_records(self, draft: bytes) -> tuple[SignedRecord, ...]:
-        """Return the records signed by a draft's invitees, which become valid once the draft is the active epoch."""
+        """Return the records that were signed by the organizations that a draft epoch would admit.
+
+        These records become valid once the draft is the active epoch.
+        """
         return self._invitee_records.get(draft, ())
 
     def add_draft(
@@ -93,7 +96,7 @@ class EpochChooser:
             log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
 
     def advance_ballots(self, voter: Voter, accept_epoch: Callable[[SignedRecord], object]) -> None:
-        """Publish this node's ballot statements that are due, and accept the epoch if the ballots have chosen one."""
+        """Publish any votes on the next epoch that this node is due to cast, and accept the epoch once it is chosen."""
         core, now = self._core, self._core.clock.now()
         while True:
             chosen = self._machine.find_chosen_epoch()
@@ -116,7 +119,10 @@ class EpochChooser:
             core.outbox.append(ScheduledWakeup(wakes_at))
 
     def _publish_invitee_records(self) -> None:
-        """Publish the invitees' records once their epoch is accepted, even if it arrived from another member."""
+        """Publish the records that invited organizations signed, once the epoch that admits them is accepted.
+
+        It doesn't matter whether this node completed that epoch itself or received it from another member.
+        """
         drafts = [draft for draft in self._invitee_records if self._core.record_set.has_epoch(draft)]
         admitted = [record for draft in drafts for record in self._invitee_records[draft]]
         if admitted:
@@ -124,14 +130,14 @@ class EpochChooser:
             self._core.publish(admitted, own=False)
 
     def _has_complete_ballot_history(self, voter: Voter) -> bool:
-        """Check whether this node has every statement that it has made in the ballots on the next epoch.
+        """Check whether this node has a record of every vote that it has cast on the next epoch.
 
-        A store that was restored from a backup may lack the newest statements, but the other members have them. The
-        node therefore waits until it has read the records of all other members, or until an epoch has started after the
-        restore.
+        A store that was restored from a backup may lack the newest votes, but the other members have them. After a
+        restore, the result is therefore false until the node has read all other members' records, or until a new epoch
+        starts.
 
-        After `SILENCE_TIMEOUT_S`, the node stops waiting for unresponsive members, up to the number that may be faulty.
-        Otherwise, the other members could never remove an unresponsive member.
+        After `SILENCE_TIMEOUT_S`, the node stops waiting for unresponsive members, provided that there are no more of
+        them than the coalition tolerates. Without this timeout, an unresponsive member could never be removed.
         """
         core = self._core
         epoch, copied = core.record_set.epoch, core.store.copied_at

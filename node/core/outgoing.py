@@ -1,4 +1,7 @@
-"""The messages that the state machines put in the core's outbox. The service processes them after every call."""
+"""Defines the messages and notifications that a `CoalitionCore` queues instead of using the network itself.
+
+`CoalitionService` processes this queue, called the *outbox*, after every call to the core.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class OutgoingVoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingRecords:
-    """An encoded frame of records to send to the members that they concern."""
+    """A network message that contains encoded records, together with the members to send it to."""
 
     frame: bytes
     members: tuple[str, ...]

@@ -1,7 +1,10 @@
-"""Calls a witness from `[witness] outside` over HTTP (C2SP tlog-witness), and describes its failures.
+"""Sends checkpoints to external witnesses over HTTP, using the C2SP tlog-witness protocol, and reports failures.
 
-The witness receives the checkpoints of the node's log in each coalition, with their proofs. A URL may contain a secret,
-and a response may echo it, so error messages never quote a URL or a response. Redirects are not followed.
+These witnesses are configured in the `[witness] outside` setting. Each receives the checkpoints of the node's log in
+every coalition, with proofs that the log has only grown.
+
+A witness's URL may contain a secret, and a response may echo that secret, so error messages never quote a URL or a
+response. Redirects are not followed.
 
 Spec: docs/spec/logs.md section 3.
 """
@@ -132,8 +135,9 @@ def _send_http_request(
 ) -> tuple[int, bytes] | str:
     """Send an HTTP request to a witness and return the status and body, or an error message.
 
-    This function blocks, so it runs in a separate thread. The socket is appended to `sockets` so that the caller can
-    close it, because the connection drops its reference while the last response is being read.
+    This function blocks, so it runs in a separate thread. It appends its socket to the list `sockets`, so that the
+    caller can close the socket. The caller can't rely on the connection object for that, because the object forgets its
+    socket while the last response is being read.
     """
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:

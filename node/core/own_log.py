@@ -1,7 +1,10 @@
-"""Starts the node's log in a coalition, signs checkpoints, verifies cosignatures, and detects a reverted disk.
+"""Maintains this node's append-only log in a coalition, including its checkpoints and their cosignatures.
 
-The store appends the log's leaves. No call waits for the network, because `node/core/witnessing.py` sends the requests
-and delivers the replies.
+This module starts the log, signs checkpoints, and verifies witnesses' cosignatures. It also detects whether the disk
+was reverted to an earlier state. The log's entries are appended by the store, not by this module.
+
+No call waits for the network, because `node/core/witnessing.py` sends the requests to witnesses and delivers their
+replies.
 
 Spec: docs/spec/logs.md.
 """
@@ -55,10 +58,10 @@ class WitnessReply:
     """A witness's reply to a request to cosign a checkpoint. Nothing in it is trusted without a signature.
 
     Attributes:
-        lines: the witness's cosignatures, as lines of a signed note. They are valid only if one of `keys` produced
-            them.
+        lines: the witness's cosignatures, as signature lines to append to the checkpoint. They are valid only if they
+            were made with one of the witness's public `keys`.
         stored_notes: the latest signed checkpoints of this node's logs that the witness has.
-        size: the log size that the witness claims to know.
+        size: the size of this node's log when the witness last saw it, according to the witness.
         problem: a message that explains why the witness did not cosign.
     """
 
@@ -72,8 +75,9 @@ class WitnessReply:
 class NodeLog:
     """The node's append-only logs in one coalition's store, with their checkpoints and cosignatures.
 
-    After `start_or_verify`, the last log is the one for the node's current key. Methods that take `certificates` expect
-    the certificates of all of this node's keys, oldest first.
+    There can be several logs, because the node starts a new one whenever its key changes. After `start_or_verify` has
+    run, the last log is the one for the current key. Methods that take `certificates` expect the certificates of all of
+    this node's keys, oldest first.
 
     Attributes:
         problems: the reason why each witness's last reply had no cosignature, keyed by witness.
@@ -136,12 +140,13 @@ class NodeLog:
         Call this method before the node signs anything else.
 
         Args:
-            is_lost: whether this store replaces one that was lost.
+            is_lost: whether the node's store is a replacement for one that was lost.
             restored: the times of the backup and of the restore, if the node directory was restored since the last log
                 started.
 
         Raises:
-            `StoreError`: if the store has lost a log's row. Starting a new log would then create a false record.
+            `StoreError`: if a log that this node started is missing from the store. Starting a new log would then
+                misrepresent the node's history.
         """
         if self.origin:
             self.check_notes_against_store(
@@ -192,10 +197,10 @@ class NodeLog:
     # Checkpoints
 
     def sign_checkpoint(self, *, at_once: bool = False) -> bool:
-        """Sign a checkpoint if the log has grown and a minute has passed, and return whether one was signed.
+        """Sign a checkpoint if the log has grown, at most once a minute, and return whether one was signed.
 
-        `at_once` skips the one-minute wait. The checkpoint and all of its leaves are on disk when this method
-        returns, because a power failure would otherwise fork the log.
+        `at_once` lifts the once-a-minute limit. When this method returns, the checkpoint and the log entries that it
+        covers are on disk. Otherwise, a power failure could give the log two conflicting histories.
         """
         if not self.origin or self.is_disk_reverted:
             return False
@@ -226,9 +231,10 @@ class NodeLog:
         return True
 
     def _prune_last_checkpoint(self) -> None:
-        """Before a new checkpoint is saved, delete the last one if it is close in time to its predecessor.
+        """Delete the latest stored checkpoint if it was signed soon after the one before it.
 
-        The last checkpoint is retained if it has been cosigned and its predecessor has not.
+        This method runs before a new checkpoint is saved. As an exception, the latest checkpoint is retained if a
+        witness has cosigned it but none has cosigned the one before it.
         """
         if len(stored := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
             return
@@ -330,10 +336,13 @@ class NodeLog:
     def check_notes_against_store(
         self, notes: Iterable[bytes], certificates: Sequence[NodeCertificate]
     ) -> list[SignedCheckpoint]:
-        """Check signed checkpoints (notes) against the store, and return those that this node signed in this coalition.
+        """Verify that the store matches some signed checkpoints, and return those that this node signed.
 
-        If the store can't reproduce one of this node's checkpoints, the node stops signing. If that checkpoint belongs
-        to an earlier log, the node records the loss instead.
+        Only checkpoints that this node signed in this coalition are compared. A mismatch means that the store has lost
+        records:
+
+        - If the checkpoint belongs to the current log, the node stops signing.
+        - If it belongs to an earlier log, the node only signs a record of the loss.
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]
@@ -365,7 +374,7 @@ class NodeLog:
         return own
 
     def _get_leaf_range(self, origin: str) -> tuple[int, int]:
-        """Return the position of a log's first leaf in the store, and the number of its leaves that the store has."""
+        """Return the position of a log's first entry in the store, and how many of that log's entries the store has."""
         ends = [*(row.first for row in self.logs[1:]), self._store.count_leaves()]
         for row, end in zip(self.logs, ends, strict=True):
             if row.origin == origin:

@@ -2,9 +2,9 @@
 
 Undecided intents are loaded at startup. A finished intent is loaded when it is needed.
 
-Only this node's own records determine the status of its intents, regardless of which of its keys signed them. Other
-members may have written vote requests and certificates that refer to these intents. The store retains those records,
-but this module ignores them.
+An intent's status is derived only from records that this node signed, with either its current key or an earlier one.
+Other members may also have written vote requests or decisions that refer to the intent. The store retains those
+records, but this module ignores them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ UNDECIDED_INTENTS_MAX: Final = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class PastIntent:
-    """An intent loaded from the store, with the records submitted with it and those that this node wrote about it."""
+    """An intent that was loaded from the store, together with its related records.
+
+    `offered` contains the records that were submitted with the intent. `own` contains the records that this node wrote
+    about the intent.
+    """
 
     intent: VerifiedRecord[Intent]
     offered: tuple[AnyRecord, ...]
@@ -56,18 +60,18 @@ class PastIntent:
 
     @property
     def vote_requests(self) -> dict[int, VerifiedRecord[VoteRequest]]:
-        """This node's vote requests for the intent, keyed by their time `t`."""
+        """This node's vote requests for the intent, keyed by each request's timestamp."""
         return {record.body.t: record for record in filter_by_body_type(VoteRequest, self.own)}
 
 
 def load_undecided_intents(
     store: Store, record_set: RecordSet, identity: SigningIdentity
 ) -> Iterator[PastIntent]:
-    """Yield the intents that earlier processes of this node left undecided, most recently updated first.
+    """Yield the intents that were still undecided when this node last stopped, most recently updated first.
 
-    If the store is a copy, intents from before the copy was made are marked as expired instead. The node with the
-    original store may have finished them, and each version can be written only once. A caller that still wants to run
-    the step must submit a new intent.
+    If the store was copied, for example from a backup, intents that predate the copy are marked as expired and skipped.
+    A node that used the original store may have finished them, and each version can be written only once. A caller that
+    still wants to run such a step must submit a new intent.
     """
     for row in store.list_intents(status=UNDECIDED_STATUSES, limit=UNDECIDED_INTENTS_MAX):
         intent = record_set.get(row.intent, Intent)
@@ -145,7 +149,7 @@ def _load_valid_votes(tracked: TrackedIntent, store: Store, record_set: RecordSe
 def _find_undecided_reasons(
     tracked: TrackedIntent, record_set: RecordSet
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    """Return the causes and unmet needs that left an intent undecided at its last vote request."""
+    """Return why an intent's last vote request reached no decision, as causes and unmet requirements (needs)."""
     vote_request, votes = tracked.ask, tuple(tracked.votes.values())
     if vote_request is None or not votes:
         return (), ()

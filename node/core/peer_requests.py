@@ -82,14 +82,18 @@ def handle_peer_request(
     only_feed: bool = False,
     only_epochs: bool = False,
 ) -> bytes | RequestWithRecords | SiteQueryFrame:
-    """Return the response to a peer's request, or the attached records if they must be verified and stored first.
+    """Handle a request from another node, and return the encoded response.
 
-    A request for this site's response to a pooled query is returned unprocessed, because that response takes time and
-    is computed separately.
+    In two cases, the caller gets more work to do instead of a response:
+
+    - If the request's attached records must be verified and stored first, the result is a `RequestWithRecords`.
+    - If the request is a pooled query for this site, it is returned unprocessed, because answering it is slow and
+      happens separately.
 
     Args:
-        admitted: whether the request's records have already been passed to the core.
-        only_feed: whether the peer may get only governance records, because its certificate has expired.
+        admitted: whether the caller has already verified and stored the attached records.
+        only_feed: whether the peer may get only governance records, such as credentials and policies, because its
+            certificate has expired.
         only_epochs: whether the peer may get only epochs, because its organization has left the coalition.
     """
     try:
@@ -180,9 +184,10 @@ def _handle_vote_request(
 
 
 def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
-    """Respond to a request for a voucher signature, but decline until this node has caught up with its peers.
+    """Respond to a request for this member's signature on a voucher.
 
-    Until then, the node may be missing an adverse record, such as a revocation.
+    The node declines until it has caught up with its peers, because it may still be missing a revocation or a similar
+    record.
     """
     if not core.voter.is_ready_to_vote(core.clock.now()):
         return DeclineFrame(code="starting")
@@ -192,9 +197,9 @@ def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -
 def _depends_on_suspended_approval(
     core: CoalitionCore, vote_request: SignedRecord, attached: Iterable[SignedRecord]
 ) -> bool:
-    """Check whether a vote request relies on an approval that is suspended after a restore from backup.
+    """Check whether a vote request relies on an approval that this node distrusts after a restore from backup.
 
-    Such an approval may have been signed with a key whose revocation is missing from the backup.
+    The approver's key may have been revoked after the backup was taken, in which case the node has lost the revocation.
     """
     body = decode_body(vote_request)
     dependency_ids = frozenset(body.relied if isinstance(body, VoteRequest) else ())
@@ -228,11 +233,13 @@ def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame
 
 
 def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
-    """Build a page for a former member that contains only the next epochs, each preceded by its ballot commits.
+    """Build a page of records for a former member, containing only the epochs that it has not read yet.
 
-    The page's position stays at 0, so that the peer misses no records if it becomes a member again. The number of
-    epochs that the peer has read is appended to the store's incarnation ID, because peers of every release send that
-    field back unchanged.
+    Each epoch is preceded by the votes that chose it, if any.
+
+    The page's `position` stays at 0, so that the former member misses no other records if it rejoins. Progress is
+    tracked in the page's `incarnation` field (the store's ID) instead, by appending the number of epochs read so far.
+    This works because every Comity version sends that field back unchanged.
     """
     incarnation, states = core.store.incarnation, tuple(core.record_set.epochs.values())
     count = request.incarnation[len(incarnation) :] if request.incarnation.startswith(incarnation) else b""
@@ -255,7 +262,10 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
 
 
 def _build_records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
-    """Build a frame from as many of the leading `records` as fit, skipping records of other coalitions."""
+    """Pack records into one network message, in order, until the message is full.
+
+    Records of other coalitions are skipped.
+    """
     chosen: list[bytes] = []
     size = 0
     for record in records:
@@ -274,9 +284,13 @@ def collect_head_records(
 ) -> list[SignedRecord]:
     """Collect the records that a peer needs to verify the latest committed version of a partition.
 
-    These are the materialization record, its certificate, and the records that authorize the keys in it. If the version
-    was rolled back, the version that takes its place is included. For a preview, the preview's own version is also
-    included. If releases use `each_version`, so are all versions back to the last one that each member received.
+    These are the materialization record, its permit and votes, and the records that authorize the signing keys. Other
+    versions are included in these cases:
+
+    - If the latest version was rolled back, the version that takes its place is included.
+    - If the request is for a preview, the preview's own version is included as well as production's.
+    - If each version must be approved before release (`each_version`), all versions back to the last one that each
+      member received are included.
     """
     names = {asset} if realm in ISOLATED_ENVIRONMENTS else {asset, build_head_name(asset, realm)}
     version_ids: set[bytes] = set()
@@ -305,10 +319,12 @@ def collect_head_records(
 
 
 def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement | None:
-    """Return the agent's SQL statement behind one of this node's intents if peers may see it, or `None`.
+    """Return the SQL that an agent submitted with one of this node's intents, or `None` if peers may not see it.
 
-    Peers may see the statement only if people were asked to approve or review the intent, and the coalition knows all
-    of the tables that the statement reads.
+    Peers may see the SQL only if both conditions hold:
+
+    - People were asked to approve or review the intent.
+    - The coalition already knows every table that the SQL reads.
     """
     tracked, requests = core.requester.get_tracked_intent(intent), core.coalitions.agent_requests
     if tracked is None or requests is None:

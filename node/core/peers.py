@@ -43,8 +43,10 @@ def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) 
     """Build the list of other members' nodes to connect to, from their newest certificates and known addresses.
 
     Nodes with expired certificates are included (see `CoalitionService.expired_peers`), so that they can deliver a new
-    certificate. A member can't cost another member its connection by certifying too many nodes, or by certifying a node
-    with that member's transport key.
+    certificate.
+
+    A dishonest member can't push another member off the list. The number of nodes per member is limited, and copying
+    another node's network key into a certificate doesn't displace that node.
 
     Args:
         addresses: each node's addresses from the coalition file and the configuration, keyed by node name.
@@ -96,13 +98,14 @@ def _is_usable_address(address: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PeerConnection:
-    """The state of this node's connection to one node of another member.
+    """The state of this node's connection to one peer, which is a node of another member.
 
     Attributes:
-        since: when the node connected or disconnected, as a Unix timestamp in seconds, or 0 if it has never connected.
+        since: when the peer last connected or disconnected, as a Unix timestamp in seconds, or 0 if it has never
+            connected.
         fault: what is wrong with the connection, if known.
-        relay, is_outbound: the relay that the connection uses, and whether this node dialed the connection, as of the last
-            check.
+        relay: the relay that the connection used when it was last checked.
+        is_outbound: whether this node had opened the connection, as of the last check.
         is_relay_unwilling: whether tables can't be transferred because no relay has agreed to forward them.
     """
 

@@ -1,8 +1,10 @@
 """Tracks the partners' intents that may be waiting for approval or review by people in this organization.
 
-The organization's own votes identify these intents. This module remembers only the candidates, and the records are
-consulted each time to see which of them are still waiting. A waiting intent is therefore never hidden by its age, or by
-a large number of intents from other members.
+An intent becomes a candidate when this organization's own vote on it requires an approval or review. Only the
+candidates are remembered. Whether each is still waiting is looked up in the records every time.
+
+Because the candidates are tracked explicitly, a waiting intent is never missed for being old, or for being buried under
+other members' intents.
 """
 
 from __future__ import annotations

@@ -1,11 +1,14 @@
 """Determines which credentials a node must distrust after it has been restored from a backup.
 
-A backup lacks the revocations and suspensions that were signed after it was taken. Partners send back the ones from
-their own coalition. Only the organization key could sign them again for the other coalitions, so the node applies them
-there implicitly. The node can't know what else was lost, so the credentials of people and agents are unusable until the
-operator confirms them.
+A backup lacks the revocations and suspensions that were signed after it was taken. The node compensates in two ways:
 
-`comity.node.derived_state.unconfirmed_restore` refuses the affected requests, and does the same for filter lists.
+- Partners send back the revocations and suspensions from their own coalition. The node treats these as applying in its
+  other coalitions too. It can't sign them again for those coalitions, because that requires the organization key.
+- The node can't know what else was lost, so the credentials of people and agents are unusable until the operator
+  confirms them.
+
+`comity.node.derived_state.unconfirmed_restore` refuses the requests that depend on such a credential, or on a filter
+list from before the restore.
 
 Spec: docs/spec/crossing.md section 6.
 """
@@ -45,10 +48,12 @@ class RestoreEntry(msgspec.Struct, frozen=True):
 
     Attributes:
         backup: when the backup was started.
-        number: a number that is lower than that of every credential issued after the restore.
-        key: the hex ID of the key that the restore gave the node.
-        confirmed: when the operator confirmed the filter lists and credentials, or 0 until then.
-        set_back: the logs that revealed a reverted disk, if that disk is treated as the backup.
+        number: a credential sequence number. Every credential issued after the restore has a higher one.
+        key: the hex ID of the new key that the node got during the restore.
+        confirmed: when the operator confirmed that the restored filter lists and credentials are current, or 0 until
+            then.
+        set_back: the names of the logs that revealed that the disk was reverted to an earlier state. This is set only
+            if such a disk is treated as the backup.
     """
 
     backup: int
@@ -69,7 +74,10 @@ class RestoreEntry(msgspec.Struct, frozen=True):
 
 
 def find_unconfirmed_restore(restores: Sequence[RestoreEntry]) -> RestoreEntry | None:
-    """Return the latest restore if the operator has not confirmed it, or `None`. It covers all earlier restores."""
+    """Return the node's latest restore from backup if the operator has not confirmed it, and otherwise `None`.
+
+    Earlier restores are not checked, because confirming the latest one confirms them too.
+    """
     return restores[-1] if restores and not restores[-1].confirmed else None
 
 
@@ -98,10 +106,14 @@ def infer_revocation_status(
     credential: VerifiedRecord[Credential],
     now: int,
 ) -> RevocationStatus:
-    """Infer whether a restore lost a credential's revocation or suspension, from the records for the same key.
+    """Infer whether a credential should count as revoked or suspended after a restore from backup.
+
+    The restore may have lost the credential's own revocation. This function therefore looks for revocations and
+    suspensions of other credentials with the same key. Nothing is inferred if a revocation or suspension refers to the
+    credential itself.
 
     Returns `revoked`, `suspended`, or an empty string. A revocation takes precedence, and expired suspensions are
-    ignored. Nothing is inferred if a record refers to the credential itself.
+    ignored.
     """
     state: RevocationStatus = ""
     for link in _iter_credential_and_predecessors(record_set, credential):
@@ -119,9 +131,9 @@ def infer_revocation_status(
 def _iter_credential_and_predecessors(
     record_set: RecordSet, credential: VerifiedRecord[Credential]
 ) -> Iterator[VerifiedRecord[Credential]]:
-    """Yield a credential, followed by the earlier automation credentials that it continues under a new key.
+    """Yield a credential, followed by the earlier credentials that it replaced when the node's key changed.
 
-    A restore reissues automation credentials in this way.
+    Only automation credentials have such predecessors. A restore from backup reissues them for the node's new key.
     """
     yield credential
     while credential.body.subject_kind == "automation" and credential.body.previous:
@@ -139,11 +151,15 @@ def _applies_to_credential(
     *,
     is_earlier: bool,
 ) -> bool:
-    """Check whether a revocation or suspension of `target` also applies to `link`, a credential of the same key.
+    """Check whether, after a restore, revoking or suspending one credential also affects another with the same key.
 
-    `link` must predate the last restore, and must not be newer than the record. A record about a stolen or lost key
-    applies unless the key was replaced. A record with any other reason applies only if it was signed between a backup
-    and its restore, and only to `target` and its counterparts in other coalitions.
+    `record` is the revocation or suspension, `target` is the credential that it refers to, and `link` is the credential
+    to check. `link` can be affected only if it predates the last restore and is not newer than `record`. The rest
+    depends on the reason in `record`:
+
+    - If the key was stolen or lost, `link` is affected, unless that key has since been replaced.
+    - For any other reason, `record` must have been signed between a backup and its restore. In addition, `link` must be
+      `target` itself, or the equivalent credential in another coalition.
     """
     at, issued = record.header.at, link.header.at
     if restores[-1].is_before_record(link.record) or issued > at:
@@ -194,7 +210,7 @@ class RestoreState:
         return is_confirmed
 
     def save_inferred_statuses(self) -> None:
-        """Save the revoked or suspended status that each credential inherits from other coalitions after a restore."""
+        """Save which credentials count as revoked or suspended after a restore, based on other coalitions' records."""
         core = self._core
         if (
             self.read_restores()
@@ -222,9 +238,10 @@ class RestoreState:
         )
 
     def get_inferred_status(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
-        """Infer whether a restore lost a credential's revocation or suspension, using the records of all coalitions.
+        """Infer whether a credential should count as revoked or suspended after a restore from backup.
 
-        See `infer_revocation_status`. If a coalition is unavailable, the last saved status is used.
+        This applies `infer_revocation_status` to the records of all of the node's coalitions. If one of those
+        coalitions is unavailable, the last saved status is used.
         """
         core, restores = self._core, self.read_restores()
         if not restores or credential.member != core.identity.member:
@@ -259,11 +276,16 @@ class RestoreState:
         )
 
     def _may_have_lost_withdrawal(self, record_id: bytes) -> bool:
-        """Check whether a record is a statement about code whose withdrawal a restore may have lost for good.
+        """Check whether a restore from backup may have permanently lost the withdrawal of a statement about code.
 
-        This is the case if the statement predates a restore, and the coalition had no partner that could have retained
-        the withdrawal. An agent's statement that it wrote some code is exempt, because that statement only adds
-        requirements.
+        Such a statement is a signed code review or declaration of authorship. Its withdrawal may be lost if both
+        conditions hold:
+
+        - The statement predates the restore.
+        - The coalition had no other member that could have retained the withdrawal.
+
+        An agent's declaration that it wrote some code is exempt, because that declaration can only make the rules
+        stricter.
         """
         record_set = self._core.record_set
         record = record_set.get(record_id)

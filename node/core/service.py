@@ -1,10 +1,10 @@
-"""Runs a core's network tasks, which send vote requests, serve peers' requests, pull records, and fire timers.
+"""Runs the network tasks for one coalition: requesting votes, serving peers, pulling records, and firing timers.
 
-The tasks connect the core to its peers and to local programs.
+These tasks connect a `CoalitionCore`, which contains the voting logic but never uses the network, to other nodes and to
+local programs. They send the messages that the core has queued, pull records from peers every few seconds, and call
+`CoalitionCore.process_timers` at the times that the core requests.
 
-Every call that evaluates or writes runs in the worker thread (see `node/core/core.py`). The tasks in this module send
-the messages from the core's outbox, pull from peers every few seconds, and call `CoalitionCore.process_timers` at the
-times that the core requests.
+Every call that evaluates an intent or writes to the store runs in the worker thread (see `node/core/core.py`).
 """
 
 from __future__ import annotations
@@ -92,9 +92,10 @@ class CallRunner(Protocol):
 
 
 class CoalitionService:
-    """The async service that runs one coalition's core and connects it to the network.
+    """The async service that connects a `CoalitionCore`, one coalition's voting logic, to the network.
 
-    After the service is created, only the thread of `runner` may use the core.
+    Once the service is created, the core may be used only in the thread of the `CallRunner` that was passed to the
+    constructor.
     """
 
     def __init__(self, core: CoalitionCore, runner: CallRunner) -> None:
@@ -165,10 +166,10 @@ class CoalitionService:
     # Called on behalf of local programs
 
     async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a function in the worker thread, and send any messages that it adds to the core's outbox.
+        """Run a function in the worker thread, and then send any messages that the function queued for peers.
 
-        Any records that the function signed are on disk before its result, its exception, or a message leaves the
-        thread.
+        Any records that the function signed are written to disk first. Only then is its result returned, its exception
+        raised, or a message sent.
         """
 
         def run_and_drain() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
@@ -286,10 +287,11 @@ class CoalitionService:
     async def fetch_missing_records(
         self, missing: Callable[[], tuple[bytes, ...]], within_s: float
     ) -> tuple[bytes, ...]:
-        """Fetch the records that `missing` lists from the connected nodes, and return the IDs that are still missing.
+        """Fetch missing records from the connected nodes, and return the IDs of those that are still missing.
 
-        Fetching stops when all records have arrived, no node has any more of them, or `within_s` has elapsed. `missing`
-        is called in the worker thread after every response.
+        `missing` is a callback that returns the IDs to fetch. It is called in the worker thread, and again after every
+        response. Fetching stops when all records have arrived, when no node has any of the remaining ones, or after
+        `within_s` seconds.
         """
 
         async def fetch_from_node(name: PeerName, responded: trio.Event) -> None:
@@ -402,7 +404,7 @@ class CoalitionService:
                         self._start_task(self.request_from_member, member, message.frame)
 
     def _start_task(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Start a background task whose calls to the worker thread are queued in this coalition's lane."""
+        """Start a background task whose calls to the worker thread use this coalition's own queue (its *lane*)."""
         if self._nursery is not None:
             lane = LANE.set(self)
             self._nursery.start_soon(function, *args)
@@ -495,7 +497,10 @@ class CoalitionService:
     async def _admit_then_respond(
         self, request: RequestWithRecords, payload: bytes, peer: PeerName
     ) -> bytes | SiteQueryFrame:
-        """Verify and store a request's numerous or expensive records in batches, and then respond to the request."""
+        """Verify and store the records attached to a peer's request in batches, and then respond to the request.
+
+        This is used if the records are numerous or slow to verify.
+        """
         try:
             await self.admit_in_batches(peer, request.records)
         except DecodeError as exc:
@@ -602,7 +607,10 @@ class CoalitionService:
         await self._fetch_missing_authorities(name)
 
     async def _recover_lost_records(self, name: PeerName, until: float) -> None:
-        """Fetch from a peer the records of this organization that the store has lost, until the next pull is due."""
+        """Fetch this organization's lost records from a peer, for example after a restore from backup.
+
+        Fetching stops at the time `until`, when the next regular sync with the peer is due.
+        """
         while trio.current_time() < until:
             lost = await self.call(build_lost_records_request, self.core, name)
             if lost is None:
@@ -653,9 +661,10 @@ class CoalitionService:
 
 
 def _drain_and_vote_if_sole_member(core: CoalitionCore) -> list[Outgoing]:
-    """Drain a core's outbox and return its messages, voting immediately if this is the coalition's only member.
+    """Remove and return a coalition's queued messages, handling the vote right away in a single-member coalition.
 
-    The shortcut applies only if the outbox contains exactly one vote request, addressed to this member alone.
+    The node votes right away only if the queue contains exactly one vote request, and that request is addressed only to
+    this member.
     """
     messages = core.drain_outbox()
     vote_requests = [message for message in messages if isinstance(message, OutgoingVoteRequest)]

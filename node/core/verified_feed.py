@@ -1,11 +1,14 @@
-"""Speeds up node startup with a watermark that shows which stored governance records are already verified.
+"""Speeds up node startup by remembering which stored governance records, such as credentials, are verified.
 
-Reading and verifying all governance records again would dominate the startup time. The store therefore has a watermark,
-which consists of the number of verified records in the feed and a digest of their headers and signatures, keyed with a
-secret of the node. At startup, only the headers of these records are read. The full records are loaded on demand (see
-`RecordSet.register_stored_headers`).
+Reading and verifying all of these records again would dominate the startup time. The store therefore has a *watermark*
+with two parts:
 
-The watermark moves past a record once this node has done everything that the record requires, such as acknowledging it.
+- The number of records, counted from the oldest, that are already verified.
+- A digest of those records' headers and signatures, keyed with a secret of the node.
+
+At startup, only the headers of those records are read. The full records are loaded on demand (see
+`RecordSet.register_stored_headers`). The watermark moves past a record once the node has fully processed it, for
+example by acknowledging it.
 
 If the stored bytes or the node's key have changed, the digest differs and every record is verified again, so tampering
 with a backup gains nothing.
@@ -80,9 +83,10 @@ class VerifiedFeed:
             position += len(page)
 
     def advance_watermark(self, record_count: int, is_verified: Callable[[SignedRecord], bool]) -> None:
-        """Advance the verified watermark by up to one page, stopping at the first unverified record.
+        """Move the watermark past newly verified records, so that they need no verification at the next startup.
 
-        Nothing happens unless at least `WATERMARK_INTERVAL` of the `record_count` records are past the watermark.
+        The watermark moves by at most one page, and stops at the first unverified record. `record_count` is the total
+        number of records. Nothing happens until that total exceeds the watermark by at least `WATERMARK_INTERVAL`.
         """
         if record_count - self.count < WATERMARK_INTERVAL:
             return
@@ -105,8 +109,8 @@ class VerifiedFeed:
 
 
 def _build_digest_input(record: SignedRecord) -> bytes:
-    """Return a record's ID, header, and signatures as bytes, in the format that `Store.read_feed_headers` returns.
+    """Serialize a record's ID, header, and signatures for hashing, in the format of `Store.read_feed_headers`.
 
-    The body is omitted because the header commits to it.
+    The body is omitted because the header already contains its digest.
     """
     return b"".join((record.id, record.header_bytes, encode_signatures(record)))

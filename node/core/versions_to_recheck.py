@@ -63,10 +63,11 @@ class VersionsToRecheck:
         self._inputs_to_check[version] = None
 
     def queue_descendant_check(self, version: bytes, *, validity: int) -> None:
-        """Queue a version's descendants for rechecking, unless that was already done for the same `validity`.
+        """Queue the versions derived from a version for rechecking, because that version's validity has changed.
 
-        `validity` is the version's `VersionValidity`. Deduplication matters because a version may have a very large
-        number of descendants, and members with no rights over the version can write any number of reports about it.
+        `validity` is the version's new `VersionValidity`. Nothing is queued if it is the same as in the last call for
+        that version. Skipping repeats matters because a version may have very many descendants, and any member can
+        write any number of reports about it.
         """
         if self._reasons.pop(version, None) != validity:
             self._descendants_to_check[version] = 0
@@ -88,7 +89,11 @@ class VersionsToRecheck:
     def pop_batch(
         self, record_set: RecordSet, store: Store
     ) -> tuple[list[VerifiedRecord[MaterializationRecord]], list[VerifiedRecord[MaterializationRecord]]]:
-        """Dequeue a batch of versions with new reports against them, and a batch whose inputs must be rechecked."""
+        """Remove and return the next two batches of versions to recheck.
+
+        The first batch contains versions that new reports may have invalidated. The second contains versions whose
+        inputs must be rechecked.
+        """
         while self._reporters_to_check:
             member, _ = self._reporters_to_check.popitem(last=False)
             for kind in ("observation", "verification"):

@@ -1,7 +1,13 @@
-"""Sends vouchers to peers, remembers why any are missing, and finds owners that no longer consent to a transfer.
+"""Tracks the vouchers for data that this node carries from one coalition into another.
 
-This module also finds the cross-coalition inputs for which this node is the carrier. `comity.node.voucher_collector`
-collects the vouchers.
+This module:
+
+- Finds the inputs that need a voucher.
+- Sends vouchers to peers.
+- Remembers why a voucher is missing.
+- Finds the owners that no longer consent to a transfer.
+
+`comity.node.voucher_collector` obtains the vouchers.
 
 Spec: docs/spec/recognition.md.
 """
@@ -44,11 +50,11 @@ MISSING_REASONS_MAX: Final = 4_096
 
 
 class VoucherState:
-    """The in-memory state that a core tracks about vouchers, in addition to its records.
+    """The in-memory information about vouchers that a node tracks for one coalition, besides the records.
 
     Attributes:
-        arrival_counts: the number of received records that can affect a voucher, by kind. All adverse records, such as
-            revocations, are counted as one kind.
+        arrival_counts: the number of received records that can affect a voucher, by record kind. Revocations and other
+            records that count against an earlier record share the key `adverse`.
     """
 
     def __init__(self) -> None:
@@ -80,9 +86,11 @@ class VoucherState:
         versions: Iterable[VerifiedRecord[MaterializationRecord]],
         keys: Iterable[VoucherKey] = (),
     ) -> tuple[Cause, ...]:
-        """Return the causes that explain why cross-coalition inputs have no valid voucher.
+        """Return the causes that explain why inputs from other coalitions have no valid voucher.
 
-        The inputs are those of this organization's `versions`, plus any that `keys` identifies.
+        Args:
+            versions: the versions whose inputs to check. Only those that this organization wrote are considered.
+            keys: the voucher keys of additional inputs to check.
         """
         reasons, recognized = (
             {key: self._missing_reasons.get(key[2]) for key in keys},
@@ -109,9 +117,10 @@ def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
 
 
 def list_recognized_source_cores(core: C) -> list[C]:
-    """List the cores of the node's other coalitions whose vouchers `core`'s coalition accepts.
+    """List the node's other coalitions whose vouchers a given coalition accepts.
 
-    A coalition is included only if this organization is a member of both.
+    Each coalition is represented by its core, the object that manages its records. This organization must be a member
+    of both the given coalition and the listed one.
     """
     recognized, cores = get_active_recognitions(core), core.coalitions
     other_cores = (
@@ -127,10 +136,13 @@ def list_recognized_source_cores(core: C) -> list[C]:
 def iter_inputs_to_vouch(
     core: BaseCore, source_core: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
 ) -> Iterator[VoucherCandidate]:
-    """Yield the inputs from `source_core`'s coalition that need a voucher, for some `groups` of an intent.
+    """Yield the inputs of one of this organization's intents that need a voucher from another coalition.
 
-    The intent must be this organization's. An input is skipped if the node no longer knows which versions it consists
-    of.
+    An input is skipped if the node no longer knows which asset versions the input consists of.
+
+    Args:
+        source_core: the coalition that the inputs come from.
+        groups: the groups of the intent's outputs whose inputs to check.
     """
     slots_by_origin = get_crossing_slots(core, intent.id)
     for group in groups:
@@ -150,9 +162,10 @@ def iter_inputs_to_vouch(
 def find_owners_without_consent(
     core: BaseCore, newest: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> list[str]:
-    """List the owners that no longer consent to a cross-coalition input of one of this organization's versions.
+    """List the owners that no longer consent to the use of their data in a version that this organization wrote.
 
-    The version's ancestors that this organization wrote are checked too, unless `recipient` already has them.
+    Only data that came from another coalition is considered. This organization's upstream versions are checked too,
+    except those that the partner `recipient` has already received.
     """
     record_set, stack, seen = core.record_set, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
@@ -185,9 +198,10 @@ def find_owners_without_consent(
 def _has_owner_consent(
     core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup
 ) -> bool:
-    """Check whether an owner currently consents to the cross-coalition inputs of an intent's partition group.
+    """Check whether an owner currently consents to its data from another coalition being used in a step's outputs.
 
-    If the owner is a placeholder for an entire coalition, only vouchers can establish its consent.
+    `group` specifies the outputs within the step's intent. An owner can also be a placeholder that stands for all
+    owners in another coalition. In that case, consent requires valid vouchers from that coalition.
     """
     now, keys = core.clock.now(), collect_voucher_keys(intent, [group])
     if is_placeholder_owner(owner):
@@ -217,9 +231,10 @@ def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[Materializ
 
 
 def load_stored_vouchers(core: BaseCore) -> None:
-    """Load the stored vouchers that may still be valid into the core's record set.
+    """Load the vouchers that may still be valid from the store into memory.
 
-    The time range is widened because a voucher's header may have a later time than its statement.
+    The query looks back over twice a voucher's lifetime, because it filters on the time in the record's header, which
+    can be later than the time that the quorum signed.
     """
     for member in core.record_set.epoch.members:
         core.record_set.admit(
@@ -238,7 +253,10 @@ def send_vouchers(core: BaseCore, members: Iterable[str], already_sent: Iterable
 
 
 def send_missing_vouchers(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
-    """If this node's vote requires a voucher, send the requester any vouchers that its vote request lacked."""
+    """If this node's vote on an intent requires a voucher, send the requester the vouchers that it may lack.
+
+    These are the vouchers that were not attached to the vote request.
+    """
     if VOUCHER.encode() in (vote.body_bytes or b""):
         send_vouchers(
             core, (intent.member for intent in core.record_set.get_all(vote.header.subject, Intent)), attached

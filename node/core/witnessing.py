@@ -117,7 +117,8 @@ class WitnessTask:
 
     Args:
         outside: the external witnesses that the settings specify.
-        by_partners: whether members of the node's other coalitions cosign the log of a single-member coalition.
+        by_partners: applies only if the coalition has a single member. If true, the members of the node's other
+            coalitions act as witnesses for this log.
     """
 
     def __init__(
@@ -177,7 +178,11 @@ class WitnessTask:
         return [*peers.values(), *self._outside] if self._log.origin else []
 
     def _sign_checkpoint_if_due(self, *, at_once: bool = False) -> None:
-        """Sign a checkpoint if one is due, but only after witnesses have had a chance to reveal a reverted disk."""
+        """Sign a checkpoint if one is due.
+
+        After startup, this first waits until all witnesses have responded or a grace period has passed. Their responses
+        may reveal that the node's disk was reverted to an earlier state, in which case nothing is signed.
+        """
         has_waited = self._core.clock.monotonic() >= self._started_at + STARTUP_GRACE_S
         may_sign = not self._core.is_disk_reverted and (
             has_waited or self._responded.issuperset(self.list_witness_names())
@@ -222,9 +227,9 @@ class WitnessTask:
                     await self._first_response_event.wait()
 
     async def _on_peer_connected(self, node: str) -> None:
-        """Request a cosignature from a node that has just connected.
+        """Request a cosignature from a peer that has just connected.
 
-        This happens before the node's records are pulled, and therefore before this node votes.
+        This happens before this node pulls the peer's records, and therefore before this node votes.
         """
         await self._request_cosignatures(
             lambda name: name == node.removeprefix("spiffe://"), RESPONSE_TIMEOUT_S

@@ -1,13 +1,15 @@
 """Queues calls from coalitions and local programs, and runs them round-robin in the node's single worker thread.
 
-The state machines are not thread-safe, policy evaluation needs a deep stack, and neither may block the network
-connections. Every call that evaluates or writes therefore runs in this thread, one at a time, while the event loop
-awaits the result.
+The voting state machines are not thread-safe, policy evaluation needs a deep stack, and neither may block the network
+connections. Every call that evaluates an intent or writes to the store therefore runs in this thread, one at a time,
+while the event loop awaits the result.
 
-Each coalition has its own queue of calls, called a *lane*, and local programs share another. The lanes take turns, so
-the call at the head of a lane waits for at most one call from each other lane. Voting on a large request takes many
-short calls, each of which could end up waiting behind a long call. To prevent that, a lane that has made a long call is
-paused for the same length of time, if other lanes have calls.
+Each coalition has its own queue of calls, called a *lane*, and local programs share one more lane. The lanes take
+turns, so the first call in a lane waits for at most one call from each other lane.
+
+Taking turns alone would slow down a vote on a large request, because each of its many short calls could wait behind
+another lane's long call. After a long call, a lane is therefore paused for as long as that call took, if other lanes
+have calls waiting.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Uploads a version's data subject index to the node, lists indexed versions, and fetches a permit's keys and lists.
+"""Client functions for data subject indexes, which track the people that a version contains decisions about.
 
-These functions work with any node client.
+The functions upload an index to the node and list the versions that have an index. Another function fetches the keys
+and filter lists that a permit's obligations need. All of them work with any node client.
 """
 # ruff: noqa: SLF001  # a subclass would lose the retry behavior of a step's client
 # pyright: reportPrivateUsage=false

@@ -108,7 +108,10 @@ def normalize_spelling(text: str) -> str:
 
 
 def hash_subject(key: bytes, text: str) -> bytes:
-    """Hash a subject ID with one version's key. The hash of the empty string serves to identify the key."""
+    """Hash a person's ID with the secret key of one version's data subject index.
+
+    Hashing the empty string gives a check value that identifies the key itself.
+    """
     return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
 
 

@@ -1,9 +1,10 @@
 """Determines who may approve an intent, lists its approvals, and explains why an approval is invalid.
 
-The results come from the same functions that evaluate approvals during a vote, even before anyone has signed one.
+This module uses the same checks as a vote does, so it can predict whether an approval would be valid before anyone
+signs it. The prediction reflects how this node would vote right now. Other members may reach a different result,
+because they use the records that they have when the vote request arrives.
 
-These functions run in the node's worker thread. Their results reflect how this node would vote right now. The other
-members evaluate an intent with the records that they have when they receive the vote request.
+These functions run in the node's worker thread.
 """
 
 from __future__ import annotations
@@ -174,10 +175,10 @@ def check_approval_eligibility(
     credentials: Iterable[VerifiedRecord[Credential]],
     required_classes: frozenset[str],
 ) -> tuple[bool, str]:
-    """Check whether approving an intent with any of `credentials` would help now.
+    """Check whether an approval signed under any of `credentials` would help to unblock an intent now.
 
-    Returns the result and a message. If the result is `False`, the message explains why the first credential would not
-    help.
+    Returns `(True, "")` if it would. Otherwise, returns `False` and a message that explains why the first credential
+    would not help.
     """
     first_message = ""
     for record, reason in _iter_credential_blockers(core, intent, credentials, required_classes):
@@ -322,10 +323,10 @@ def list_intent_approvals(
 def group_statements_by_person(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[list[VerifiedRecord[Observation]]]:
-    """Return people's signed statements on an intent, such as approvals, grouped by key and credential.
+    """Return the approvals, declines, and similar records that people have signed for an intent, grouped by person.
 
-    Each group is sorted newest first. The number of statements per person is limited, so that one person's statements
-    can't crowd out another's.
+    A person is identified by their key and credential. Each group is sorted newest first. The size of a group is
+    limited, so that one person's records can't crowd out another's.
     """
     members = defaultdict[str, dict[tuple[bytes, bytes], list[SignedRecord]]](lambda: defaultdict(list))
     statements = find_subject_records_per_member(
@@ -344,10 +345,10 @@ def group_statements_by_person(
 
 
 def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
-    """Return a key that sorts statements by time.
+    """Return a key that sorts a person's approvals and declines by time.
 
-    If an approval and another statement have the same timestamp, the approval sorts as the newer one, because it is
-    valid regardless of any other statement.
+    If an approval has the same timestamp as another record, the approval sorts as the newer one, because a decline
+    never invalidates an approval.
     """
     return record.header.at, record.header.outcome == "approved", record.id
 
@@ -355,11 +356,13 @@ def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
 def find_invalid_approval_reason(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
 ) -> Cause | str:
-    """Return the reason why an approval is invalid now, or at time `t`, or an empty string if it is valid.
+    """Return why an approval of an intent is invalid, or an empty string if it is valid.
 
-    The reasons are those of the `approval_not_counted` cause. An approval is also `withdrawn` if a credential in the
-    approver's delegation chain was revoked or suspended. If `record` declines the intent, the result is the reason why
-    an approval by the same person would be invalid.
+    The approval is checked at the time `t`, which defaults to now. The possible reasons are those that the cause
+    `approval_not_counted` reports. The reason `withdrawn` also covers a revoked or suspended credential anywhere in the
+    approver's delegation chain.
+
+    `record` may be a decline instead of an approval. It is then checked as if the same person had approved.
     """
     links = get_credential_chain(record.authority, core.record_set)
     if get_revocation_status(core, record) or any(get_revocation_status(core, link) for link in links):

@@ -23,21 +23,23 @@ UNGOVERNED: Final = "ungoverned"
 
 
 class AuditModeOutcome(msgspec.Struct, frozen=True):
-    """A tally of how often an asset's step in audit mode would have had one outcome for one reason.
+    """A count of how often a step in audit mode would have had one outcome, for one asset and one reason.
 
     Attributes:
-        cause: the reason. It has no code if everything would have been permitted.
+        cause: the reason for the outcome. Its code is empty if everything would have been permitted.
         inputs: the step's governed inputs that are in audit mode.
-        of_others: the subset of `inputs` that only the step's other assets are derived from.
+        of_others: the subset of `inputs` that this asset doesn't use. Only the step's other assets are derived from
+            them.
         beside: the inputs that were materialized in the same run.
         read: all inputs of the step.
-        hint: what to do, if neither the policy nor the cause code's help page explains it.
+        hint: advice for the user, if neither the policy nor the cause's help page explains what to do.
         partitions: the total number of partitions that were materialized across all runs.
         since: when this outcome was first seen, as a Unix timestamp in seconds.
         noted: the exact time of the latest run. It is the same for all reasons from one run.
-        state: the governance state that the asset would have had.
-        policy: the policy that the step was evaluated against, as identified by `compute_active_policy_digest`.
-        own_store: whether the asset is saved by one of the project's own stores, in which a table retains its columns.
+        state: the owners, classes, and restrictions that the asset would have had, in encoded form.
+        policy: the digest of the policies that the step was evaluated against (see `compute_active_policy_digest`).
+        own_store: whether the project saves the asset with its own storage code, where an existing table retains its
+            columns.
         unclassed: the declared columns that no policy lists and that have not inherited a class.
         contacts: the columns whose values look personal, each mapped to the kind of its values.
         newest_run: the digest of the latest run's ID, used to recognize a retry of that run after the node restarts.
@@ -88,7 +90,7 @@ def compute_active_policy_digest(core: CoalitionCore) -> str:
 
 
 def get_predicted_governance_state(core: CoalitionCore, asset: str) -> GovernanceState | None:
-    """Return the governance state, such as owners and classes, that an asset in audit mode would have if enforced.
+    """Return the owners, classes, and restrictions that an asset in audit mode would have under enforcement.
 
     Returns `None` if the asset has not been materialized yet.
     """

@@ -18,13 +18,13 @@ _PATTERN_PARAMETERS: Final = tuple(f"patterns_{letter}" for letter in "abcdefghi
 
 
 class AuditModeScope(NamedTuple):
-    """The assets that are in audit mode, according to one coalition's records.
+    """The assets that are in audit mode, as recorded in one coalition's log.
 
     Attributes:
-        patterns: the audit mode patterns that overlap the coalition's policies. The last match wins, and `!` marks an
-            exception.
-        others: the number of patterns that put other assets in audit mode. The steps of those assets may read governed
-            data.
+        patterns: the audit mode patterns that can match an asset that the coalition governs. The last matching pattern
+            wins, and a leading `!` excludes assets from audit mode.
+        others: the number of remaining patterns, which match only assets that the coalition doesn't govern. They still
+            matter, because the steps of those assets may read governed data.
     """
 
     patterns: tuple[str, ...] = ()
@@ -52,9 +52,10 @@ class AuditModeScope(NamedTuple):
 
 
 def parse_audit_mode_records(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeScope | None]:
-    """Yield the assets in audit mode after each of a log's `audit_mode` records, given the records' parameters.
+    """Parse the parameters of a log's `audit_mode` records, and yield one result per record.
 
-    Yields `None` for a record that is continued by the next one.
+    Each result describes which assets were in audit mode after that record. A long list of patterns is split across
+    several records, and all but the last of those yield `None`.
     """
     text = ""
     for part in parts:

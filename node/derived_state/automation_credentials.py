@@ -1,7 +1,10 @@
-"""Selects the automation credential and environment for previews, and for runs without a credential or ticket.
+"""Selects the credential and environment for a run that specifies neither a credential nor a launch ticket.
 
-These functions run in the node's worker thread. The environment is production, unless the node has only ever had
-automation credentials for previews, as in the coalition that `comity dev` creates.
+Such a run uses an *automation credential*, which is a credential for automated jobs. Its environment is production,
+unless the node has only ever had automation credentials for previews, as in the coalition that `comity dev` creates.
+This module also finds the automation credential for a given preview.
+
+These functions run in the node's worker thread.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Crede
 def get_default_environment(core: CoalitionCore) -> str:
     """Return the environment of runs that don't specify a credential.
 
-    Requests that don't specify an environment are shown this environment's versions.
+    This is also the environment whose asset versions the API returns if a request doesn't specify an environment.
     """
     credential = get_default_credential_id(core)
     record = core.record_set.get(credential, Credential)
@@ -67,10 +70,10 @@ def get_default_environment(core: CoalitionCore) -> str:
 
 
 def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
-    """Check whether the versions created in an environment are stored where the asset's regular readers don't look.
+    """Check whether an environment's asset versions must be stored separately from the production versions.
 
-    If an organization has never issued a credential for production, its previews are not isolated, because there are no
-    production versions that they could replace.
+    Previews normally are. The exception is an organization that has never issued a credential for production, because
+    it has no production versions that a preview could overwrite.
     """
     if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS:
         return realm != PRODUCTION
@@ -79,12 +82,19 @@ def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
 
 
 def get_credential_environment(credential: Credential) -> str:
-    """Return the environment for runs under a credential: production if it covers that, or else its first preview."""
+    """Return the environment in which runs under a credential take place.
+
+    This is production if the credential allows production. Otherwise, it is the first preview that the credential
+    lists.
+    """
     return PRODUCTION if PRODUCTION in credential.realms else credential.realms[0]
 
 
 def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
-    """Return the ID of the newest valid automation credential that is for `preview` and has no rights in production."""
+    """Return the ID of the newest valid credential for automated jobs in a given preview, or `None`.
+
+    Credentials that also allow production are ignored.
+    """
     return _find_latest_valid_credential(
         core,
         (
@@ -96,10 +106,10 @@ def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
 
 
 def _find_own_automation_credential(core: CoalitionCore) -> bytes | None:
-    """Return the ID of the newest valid automation credential that was issued for this node's key, or `None`.
+    """Return the ID of the newest valid credential for automated jobs that was issued for this node's key.
 
-    If the key has ever had a credential for production, only production credentials are considered. This way, a preview
-    credential never turns other runs into previews, even after the production credential has expired.
+    Returns `None` if there is none. If the key has ever had a credential for production, preview credentials are
+    ignored. Otherwise, ordinary runs would turn into previews when the production credential expires.
     """
     automations = _get_automation_credentials(core)
     return _find_latest_valid_credential(core, automations.for_production or automations.records)

@@ -32,12 +32,13 @@ _BLOCKING_OUTCOMES: Final[Mapping[str, OutcomeKind]] = {
 def select_causes_to_display(
     core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
 ) -> list[CodedReason]:
-    """Return causes with their messages, ordered as refusals first, then deferrals, then restrictions.
+    """Return a decision's causes with their messages: refusals first, then deferrals, then restrictions.
 
     Args:
-        outcome: if given, causes that did not lead to this outcome are omitted. For example, a rule that restricts the
-            output is not a reason for a refusal, unless it leaves no columns.
-        epoch: the epoch of the vote, whose rules may have had different explanations than the active rules.
+        outcome: if given, causes that did not lead to this outcome are omitted. For example, a rule that only drops
+            columns is omitted from the reasons for a refusal, unless no columns remain.
+        epoch: the epoch in which the vote took place. The messages are taken from that epoch's rules, which may differ
+            from the active ones.
     """
     ranked = rank_causes_by_outcome(core, causes)
     mildest = _BLOCKING_OUTCOMES.get(outcome, OutcomeKind.EXECUTE)
@@ -62,9 +63,10 @@ def select_causes_to_display(
 
 
 def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> CodedReason:
-    """Add the withheld columns and a suggested fix to the message of an `extent_empty` cause.
+    """Add the withheld columns and a suggested fix to the message that says a step's output would be empty.
 
-    The cause's base message can't be changed, because reports contain it.
+    That message belongs to the cause `extent_empty`. The details are appended here because the standard message appears
+    in audit reports and therefore can't be changed.
     """
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:
@@ -81,7 +83,10 @@ def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> Coded
 
 
 def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
-    """Convert causes to machine-readable dicts, each with a `mode` key for the outcome that its rule requires."""
+    """Convert causes to JSON-compatible dicts, adding the outcome that each cause leads to.
+
+    The outcome, such as `refuse`, comes from the rule that produced the cause. It is stored under the key `mode`.
+    """
     rule_outcomes = get_rule_outcomes(core)
     return [
         {**reason_to_json(cause), "mode": str(rule_outcomes.get((cause.rule, cause.code), ""))}

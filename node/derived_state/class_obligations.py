@@ -1,4 +1,6 @@
-"""Adds to a permit's obligations the keys that are used to match a table's columns to a class.
+"""Tells a step which columns an obligation applies to, if the obligation selects columns by class.
+
+The columns are identified by their *keys*, which are short hashes of their names.
 
 Spec: docs/spec/policy.md section 6.6.
 """
@@ -11,10 +13,11 @@ from comity.protocol.decision_inputs.value_obligations import add_class_keys_to_
 
 
 def add_column_keys_to_obligations(permitted: PermittedGroup) -> list[Obligation]:
-    """Return an output's obligations, adding the keys that match its columns to the classes that they refer to.
+    """Return a permitted output's obligations, adding the matching columns to each one that selects a class.
 
-    Keys are added only for an output that declares no columns. For an output with declared columns, the governance
-    state omits the withheld columns.
+    The columns are added as *keys*, which are short hashes of their names. Keys are added only if the output declares
+    no columns. If it does declare them, the permit's list of classified columns is incomplete, because it omits the
+    withheld ones.
     """
     classified = () if permitted.group.columns else permitted.claim.state.column_classes
     return [

@@ -1,7 +1,7 @@
 """Determines the authors and reviews of an asset's code, what changed since its last review, and who can review it.
 
-These functions run in the node's worker thread. Their results reflect how this node would vote right now, provided that
-the step's evidence includes the source code digest.
+The results reflect how this node would vote right now, assuming that the step reports the digest of its source code.
+These functions run in the node's worker thread.
 
 Spec: docs/spec/reviews.md.
 """
@@ -100,9 +100,10 @@ def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> 
 def _evaluate_statement(
     core: CoalitionCore, record: VerifiedRecord[Observation]
 ) -> tuple[StatementState, CredentialChain | str]:
-    """Return the state of a code review or authorship statement, independent of any asset.
+    """Check whether a signed code review or declaration of authorship is valid, regardless of the asset.
 
-    The second value is the signer's credential chain, or the reason why the statement is invalid.
+    Returns two values. The first is a status, such as `withdrawn`. The second is the signer's chain of credentials if
+    the record is valid, and otherwise a message that explains why it is not.
     """
     if get_revocation_status(core, record):
         return "withdrawn", "it was withdrawn"
@@ -140,9 +141,10 @@ def build_statement_summary(
 def satisfies_review_need(
     core: CoalitionCore, member: str, classes: Iterable[str], need: CodedReason, *, by_person: bool
 ) -> bool:
-    """Check whether a reviewer has the authority class and belongs to the member that a review need requires.
+    """Check whether a reviewer meets a rule's requirement (`need`) for a code review.
 
-    A review reported by CI never satisfies a requirement for a specific member.
+    The requirement may specify an authority class that the reviewer must have, and a member that the reviewer must
+    belong to. If it specifies a member, the review must be signed by a person rather than reported by CI.
     """
     required = need.parameters
     return ("class" not in required or required["class"] in expand_authority_classes(core, classes)) and (
@@ -194,9 +196,10 @@ class CodeReviewState:
     """The reviews and authorship of one version of an asset's code.
 
     Attributes:
-        intent: an intent that refers to the code. If there is none, any requester, environment, and purpose are
-            assumed.
-        checkout_lists: the file lists of a local checkout, which the node may not have stored.
+        intent: the intent for which the reviews are evaluated. Without an intent, reviews are not checked against a
+            particular requester, environment, or purpose.
+        checkout_lists: the source files and their digests from a local checkout, for code that the node may not have
+            seen yet.
     """
 
     core: CoalitionCore
@@ -241,9 +244,9 @@ class CodeReviewState:
         )
 
     def explain_invalid_statement(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
-        """Explain why a review or authorship statement signed under `chain` would be invalid for this code.
+        """Explain why a review or declaration of authorship would be invalid for this code, given who signs it.
 
-        Returns an empty string if the statement would be valid.
+        `chain` is the signer's chain of credentials. Returns an empty string if the record would be valid.
         """
         credential, intent = chain.subject_credential, self.intent
         if not self._covers_asset(chain):
@@ -264,7 +267,10 @@ class CodeReviewState:
         return format_cause(first.cause.code, first.cause.parameters) if first and all(findings) else ""
 
     def can_satisfy_need(self, chain: CredentialChain, need: CodedReason) -> bool:
-        """Check whether a review signed under the credential `chain` would be valid and satisfy `need`."""
+        """Check whether a reviewer could validly review this code and thereby meet a review requirement (`need`).
+
+        `chain` is that reviewer's chain of credentials.
+        """
         fits = satisfies_review_need(
             self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain)
         )
@@ -316,7 +322,8 @@ class CodeReviewState:
     def to_summary(self, need: CodedReason | None = None) -> AssetCode:
         """Summarize the code's authors and reviews for display.
 
-        If `need` is given, the status message and the last review refer only to reviews that satisfy it.
+        `need` is an optional review requirement from a rule. If it is given, the summary's status message and its most
+        recent review take into account only the reviews that meet the requirement.
         """
         problems: dict[bytes, str] = {}
         for record in self.statements:
@@ -380,9 +387,10 @@ def summarize_intent_code(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
 def list_missing_reviews(
     core: CoalitionCore, intent: VerifiedRecord[Intent], evaluations: Sequence[GroupEvaluation] = ()
 ) -> list[tuple[PartitionGroup, CodedReason]]:
-    """List the partition groups of an intent that still need a code review, each paired with that need.
+    """List the outputs of an intent that still require a code review, each paired with the requirement.
 
-    The needs come from the evaluations in `evaluations` if any are given, and otherwise from this organization's vote.
+    Each output is a group of one asset's partitions. The requirements come from this organization's vote on the intent,
+    unless policy results are passed in `evaluations`.
     """
     vote = None if evaluations else find_own_vote(core, intent.id)
     evaluated = zip(
@@ -393,9 +401,10 @@ def list_missing_reviews(
 
 
 def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, CodedReason]:
-    """Return the assets that an intent's permit excluded for lack of a code review, each with its review need.
+    """Return the assets that were left out of an intent's permit because their code had not been reviewed.
 
-    An asset is no longer included once it has that review, or another intent has been submitted for it.
+    Each asset maps to its review requirement. An asset is omitted if it has since been reviewed, or if another intent
+    has been submitted for it.
     """
     unreviewed: dict[str, CodedReason] = {}
     at, realm = intent.header.at, intent.header.realm
@@ -429,7 +438,7 @@ def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
 
 
 def can_provide_needed_review(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
-    """Check whether a code review signed under `credential` would satisfy one of an intent's needs."""
+    """Check whether a code review signed under `credential` would meet a requirement that an intent is waiting for."""
     chain = validate_credential_chain(core, credential)
     return isinstance(chain, CredentialChain) and any(
         group.source is not None
@@ -445,11 +454,14 @@ def add_review_details_to_needs(
     evaluations: Sequence[GroupEvaluation] = (),
     asset: str = "",
 ) -> list[CodedReason]:
-    """Return `needs`, extending each code review need with what changed, who can review it, and the command to run.
+    """Add details to the code review requirements in a list of an intent's unmet requirements (`needs`).
+
+    The details are what changed in the code, who can review it, and the command to run. Other requirements are returned
+    unchanged.
 
     Args:
-        evaluations: the evaluations from a dry run, whose intent was not submitted.
-        asset: the only output that the needs refer to.
+        evaluations: the policy results to use if the intent was only evaluated in a dry run, and so has no votes.
+        asset: the output that the requirements refer to, if they are for just one.
     """
     return [
         _add_review_details(core, intent, need, evaluations, asset) if need.code == CODE_REVIEW else need

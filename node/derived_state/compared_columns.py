@@ -83,9 +83,10 @@ def _find_latest_column_copies(core: CoalitionCore, asset: str) -> list[ColumnCo
 
 
 def _may_have_class_column(asset: str, columns: Sequence[str], compared: ComparedClass) -> bool:
-    """Check whether an input may have a column of the compared class.
+    """Check whether an input may contain a column of a given class, whose copies the step must detect.
 
-    If the input's record lists no columns, any column with that class is assumed to be present.
+    If the input's materialization record lists no columns, every column that is known to have that class is assumed to
+    be present.
     """
     keys = {bytes.fromhex(key) for name in (ANY_INPUT, asset) for key in compared.read.get(name, ())}
     return any(keys & compute_matching_keys(name) for name in columns) if columns else bool(keys)
@@ -120,9 +121,10 @@ def _iter_classes_to_compare(
 def _collect_inheritable_classes(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> dict[Label, dict[str, set[bytes]]]:
-    """Return the classes that an output column would inherit from its declared source columns.
+    """Return the classes that an output's columns could inherit from the input columns that they are derived from.
 
-    Each class maps to the keys of the columns that have it, grouped by input asset.
+    The result is keyed by class and then by input asset. Each value contains the name hashes (keys) of the input
+    columns that have the class.
     """
     governance, asset = require_governance(core), output.group.asset
     keys_read = {
@@ -146,7 +148,10 @@ def _collect_inheritable_classes(
 def _find_waiving_owners(
     core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
-    """Return the owners that have waived their right to consent to an output. No class is inherited from their data."""
+    """Return the owners that have waived their right to consent to a step's output.
+
+    The output inherits no column classes from data that belongs only to these owners.
+    """
     dependency_ids = (
         record
         for vote_request in core.record_set.get_all([permit.ask], VoteRequest)

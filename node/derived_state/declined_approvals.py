@@ -1,7 +1,8 @@
 """Lists the people who declined to approve an intent, with their reasons, so that the requester can see them.
 
-A decline has no effect on the decision, because no vote reads it and no vote request refers to it. Anyone who is
-eligible may still approve, including the person who declined. A person is listed only if their approval would help now.
+Declining is purely informational: no vote takes it into account. Anyone who is eligible may still approve, including
+the person who declined. A person is listed only if an approval from them would currently help to unblock the intent.
+
 These functions run in the node's worker thread.
 
 Spec: docs/spec/decision.md section 2.
@@ -62,10 +63,11 @@ def list_declined_approvals(
 def _list_declines_since_approval(
     core: CoalitionCore, statements: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
-    """List the records in which a person has declined an intent since their last approval of it, newest first.
+    """List the records in which one person has declined an intent since they last approved it, newest first.
 
-    The list is empty if the person's approval would be invalid. Records that are dated more than `CLOCK_SKEW_S_MAX` in
-    the future are skipped, because they would hide the person's later statements.
+    The list is empty if the person is not eligible to approve the intent. A record that is dated more than
+    `CLOCK_SKEW_S_MAX` in the future is skipped, because it would take precedence over everything that the person signs
+    until then.
     """
     declines: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + CLOCK_SKEW_S_MAX
@@ -83,9 +85,10 @@ def _list_declines_since_approval(
 def _build_decline_summary(
     core: CoalitionCore, records: list[VerifiedRecord[Observation]]
 ) -> DeclinedApproval:
-    """Summarize one person's refusal to approve an intent, based on the newest of their decline records.
+    """Summarize one person's refusal to approve an intent, using the newest record in which they declined.
 
-    The summary lists the IDs of all of the records, because withdrawing the decline means withdrawing each of them.
+    The person may have declined several times. The summary lists the IDs of all of those records, because the person
+    must withdraw each one to take back the refusal.
     """
     record = records[0]
     return {
@@ -113,7 +116,7 @@ def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
 
 
 def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
-    """Summarize the votes and needs of a partner's intent, together with the people who declined to approve it.
+    """Summarize a partner's intent: its votes, its unmet requirements, and the people who declined to approve it.
 
     This extends the result of `summarize_partner_votes`.
     """
@@ -125,5 +128,5 @@ def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]
 
 
 def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:
-    """Return the authority classes whose approval is still missing, according to an intent's displayed needs."""
+    """Return the authority classes whose approval is still missing, given an intent's unmet requirements."""
     return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

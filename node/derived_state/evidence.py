@@ -1,4 +1,6 @@
-"""Determines which evidence a coalition accepts, which tier a dry run assumes, and when evidence must be renewed.
+"""Determines which attestation evidence a coalition accepts, and when a step's evidence must be renewed.
+
+This module also determines which trust tier to assume for a step in a dry run.
 
 Spec: docs/spec/evidence.md sections 2 and 4.
 """
@@ -36,8 +38,8 @@ def build_dry_run_assumptions(
 ) -> AssumedNeeds:
     """Return the attestation evidence that a dry run assumes a step will have.
 
-    The evidence is assumed to be fresh, and to have either the given `tier` or the highest tier that the step's
-    hardware can provide.
+    The evidence is assumed to be recent enough for any rule. Its trust tier is `tier` if that is given, and otherwise
+    the highest tier that the step's hardware can provide.
     """
     best = (
         0
@@ -50,7 +52,10 @@ def build_dry_run_assumptions(
 
 
 def has_freshness_rule(core: CoalitionCore) -> bool:
-    """Check whether any rule of the coalition or of an owner may depend on `context.fresh`."""
+    """Check whether any rule may require a step's attestation evidence to be recent (`context.fresh` in Cedar).
+
+    Both the coalition's policies and the owners' own rules are searched.
+    """
     texts = [bundle.policy.rules for bundle in core.policies]
     texts += [record.body.rules for record in core.record_set.list_by_type(OwnerPolicy)]
     return any("fresh" in text for text in texts)
@@ -67,7 +72,10 @@ def collect_source_digests(groups: Iterable[PartitionGroup]) -> set[bytes]:
 
 
 def has_different_evidence(core: CoalitionCore, tracked: TrackedIntent, context: StepMeasurement) -> bool:
-    """Check whether an intent's evidence is anything other than the software measurement of `context`."""
+    """Check whether an intent's attestation evidence differs from a step's measurement of its own code.
+
+    `context` is that measurement. Missing evidence and hardware evidence both count as different.
+    """
     evidence = tracked.get_attestation()
     measured = build_context_measurement(core, context, collect_source_digests(tracked.intent.body.classes))
     return evidence is None or (evidence.body.type, evidence.body.context) != ("software", measured)

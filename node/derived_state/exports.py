@@ -1,4 +1,8 @@
-"""Determines which of the organization's assets are, or appear to be, exports, and the terms that their steps apply."""
+"""Determines which of the organization's assets are exports, or look like exports.
+
+This module also builds the *export terms*, which tell a step how to enforce the policy on an export, for example which
+columns to withhold or scan for PII.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +92,8 @@ def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_ind
 def _is_explicit_export_decision(rule: AssetRule) -> bool:
     """Check whether a policy entry explicitly decides whether its assets are exports.
 
-    A wildcard entry that makes assets internal qualifies only if its own pattern looks like the name of an export.
+    Most entries do. The exception is a wildcard entry that makes assets internal, which is only a default. Such an
+    entry still counts as explicit if its pattern looks like the name of an export.
     """
     path = AssetName.from_id(rule.pattern).path
     if rule.export is not None:
@@ -122,9 +127,10 @@ def build_review_command(core: CoalitionCore) -> str:
 
 
 def build_export_terms(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
-    """Build the export terms that a step must apply to a permitted output, or return `None` if it is not an export.
+    """Build the `ExportTerms` that tell a step how to enforce the policy on an export that it may write.
 
-    If `governance` is `None`, only the output's own allowlist is considered.
+    Returns `None` if the output is not an export. `governance` contains the coalition's policies. If it is `None`, only
+    the allowlist in the intent is considered.
     """
     group = permitted.group
     kind = get_export_kind(governance, group.asset) if governance is not None else None
@@ -161,10 +167,10 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
 
 
 def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
-    """Return the allowlisted columns that a permit withholds because they are classified as personal.
+    """Return an export's allowlisted columns that a permit withholds because they have the class `personal`.
 
-    Each column maps to the asset that it inherited the class from, or to an empty string if the output's own entry
-    assigns it.
+    Each column maps to the upstream asset from which it inherited that class. The value is an empty string if the
+    export's own policy entry assigns the class.
     """
     classified = unpack_column_classes(governance, permitted.claim.state.column_classes)
     origins = {
@@ -194,10 +200,13 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
 
 
 def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:
-    """Return `outputs` with node-specific details added to their export terms.
+    """Add information from this node to each permitted output that is an export, and return all outputs.
 
-    The details include the columns that the step need not profile again, the policy's allowlist, and the review command
-    for this coalition.
+    The information includes:
+
+    - The columns for which the node already has statistics, so that the step can skip computing them.
+    - The policy's allowlist.
+    - The `comity policy review` command for this coalition.
     """
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
@@ -248,7 +257,11 @@ def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
 def list_closed_input_assets(
     inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> list[str]:
-    """List the assets for which every version among `inputs` was written under a column allowlist in some coalition."""
+    """List the input assets that were written under a column allowlist.
+
+    An asset is listed only if this is true of all of its versions in `inputs`. The allowlist may come from any
+    coalition in which the version is recorded.
+    """
     closed, others = set[str](), set[str]()
     for version_core, version in inputs:
         counterparts = [

@@ -1,8 +1,12 @@
-"""Refuses steps and copies that rely on a filter list whose latest version predates audit mode or a restore.
+"""Refuses steps and copies that rely on a filter list that may be missing recent withdrawals of consent.
 
-Someone may have withdrawn their consent after a backup was taken, or while the list was in audit mode. Work that
-depends on such a list is blocked until the list is materialized again or the restore is confirmed
-(docs/spec/crossing.md section 6).
+A list's latest recorded version may be out of date in two cases:
+
+- The list has been in audit mode since that version was recorded.
+- The node has since been restored from a backup.
+
+Work that depends on such a list is blocked until the list is materialized again or, in the second case, until the
+operator confirms the restore (docs/spec/crossing.md section 6).
 """
 
 from __future__ import annotations
@@ -35,7 +39,10 @@ def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRec
 
 
 def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
-    """Return the restrictions that were applied to those `versions` that contain data owned by this organization."""
+    """Return the obligations, such as row filters, that were applied to the given versions.
+
+    Versions that contain none of this organization's data are skipped.
+    """
     states = (state for version in versions if (state := version.header.governance) is not None)
     return [
         obligation

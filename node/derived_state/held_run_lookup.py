@@ -30,8 +30,8 @@ class HeldStep:
 
     Attributes:
         intent: the hex ID of the step's pending or decided intent, or empty if no intent could be submitted.
-        assets: the assets that the step would materialize, in the format that listings use.
-        outcome, causes: the response to the step, if it has no intent.
+        assets: the assets that the step would materialize, as dicts that are ready for display.
+        outcome, causes: the outcome and the reasons that the node returned, if no intent could be submitted.
         lacks: the inputs that were missing, as (full asset ID, partition) pairs.
         realm: the environment in which the step would run.
         purpose: the step's purpose, if it differs from the run's.
@@ -49,20 +49,22 @@ class HeldStep:
 
 @dataclass(frozen=True, slots=True)
 class HeldRun:
-    """A run that is paused in the orchestrator's queue until it is permitted.
+    """A run that is paused (held) in the orchestrator's queue until it is permitted.
 
     Attributes:
-        origin: the run that this run continues and that the intents belong to, or this run's own ID if it continues
-            none.
+        origin: the ID of the run that the intents belong to. If this run continues an earlier run, that is the earlier
+            run. Otherwise, it is this run.
         since: when the run was first held, as a Unix timestamp in seconds.
-        resumes: the earlier runs that this run re-executes, all of which have finished. This run may wait for one of
-            their intents.
+        resumes: the finished runs that this run re-executes. This run may be waiting for an intent that one of them
+            submitted.
         makes: every asset that the run would materialize, including in later steps. Empty for runs that were held by
             earlier versions of Comity.
         ticket: the launch ticket that someone has signed for the run while it was held, in base64.
-        asked_with: the tickets that the run was submitted with, in base64. They cover some of its coalitions.
+        asked_with: the launch tickets that were submitted with the run, in base64. They may cover only some of the
+            coalitions that decide on the run.
         has_device: whether the run's steps will provide hardware attestation evidence.
-        purposes: whether the run's steps have different purposes, in which case its ticket can't specify one.
+        purposes: whether the run's steps have different purposes, in which case a launch ticket for the run can't
+            specify a purpose.
     """
 
     run: str
@@ -80,17 +82,27 @@ class HeldRun:
 
     @property
     def intent_owner_runs(self) -> frozenset[str]:
-        """The IDs of the runs whose intents are no longer needed once this run finishes."""
+        """The IDs of the runs that may have submitted this run's intents.
+
+        These are the run that this run continues (or this run itself) and the runs that it re-executes. Their intents
+        are no longer needed once this run finishes.
+        """
         return frozenset((self.origin, *self.resumes))
 
 
 def get_held_run_store(core: CoalitionCore) -> Store:
-    """Return the store for held runs. A run belongs to no coalition, so the first coalition's store is used."""
+    """Return the store that tracks held runs, which are paused in an orchestrator's queue until they are permitted.
+
+    A run belongs to no particular coalition, so the store of the node's first coalition is used.
+    """
     return core.coalitions.first.store
 
 
 def list_held_runs(core: CoalitionCore) -> list[HeldRun]:
-    """List the held runs that their queues polled most recently, up to `QUERY_ROWS_MAX`."""
+    """List up to `QUERY_ROWS_MAX` of the runs that are paused in an orchestrator's queue until they are permitted.
+
+    The queue polls the node about each such run, and the most recently polled runs are listed.
+    """
     polled_since = core.clock.now() - UNPOLLED_S_MAX
     return [
         decode_held_run(row) for row in get_held_run_store(core).list_runs() if row.updated >= polled_since

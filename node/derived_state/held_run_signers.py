@@ -1,8 +1,8 @@
-"""Determines who can sign a launch ticket for a held run that was launched without one, and why others can't.
+"""Determines who can sign a launch ticket for a run that is waiting for one, and why others can't.
 
-A click in an orchestrator's UI proves nothing about who clicked. If a policy requires the person's identity, it defers
-the step until there is a launch ticket. Someone then signs a ticket for the held run, and the run continues under their
-credential.
+A click in an orchestrator's UI proves nothing about who clicked. If a policy requires the person's identity, the step
+is deferred, and the run is *held* (paused in the queue) until it has a launch ticket. Once someone signs a ticket, the
+run continues under that person's credential.
 
 These functions run in the node's worker thread.
 """
@@ -44,13 +44,14 @@ ASSETS_MAX: Final = 256
 def find_signable_held_run(
     core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[ReasonEntry], public_key_hex: str
 ) -> Json:
-    """Describe the held run that needs a launch ticket for `intent`, and which credentials of a key can sign it.
+    """Describe the paused run that is waiting for a launch ticket for an intent, and who can sign the ticket.
 
-    Returns `None` if no run is waiting for a ticket. Each credential has a `why` field, which is empty if its holder
-    can sign.
+    Returns `None` if no run is waiting for a ticket. Otherwise, the result lists the credentials that were issued for
+    the public key `public_key_hex`. Each has a `why` field that explains why its holder can't sign, or is empty if they
+    can.
 
     Raises:
-        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
+        `RequestRefusedError`: with the code `form_invalid`, if the public key is malformed.
     """
     if intent.member != core.identity.member or all(need["code"] != LAUNCH_TICKET_NEED for need in needs):
         return None
@@ -134,9 +135,10 @@ def has_launch_ticket(core: CoalitionCore, paused_run: HeldRun) -> bool:
 
 
 def _load_run_intents(core: CoalitionCore, paused_run: HeldRun) -> list[VerifiedRecord[Intent]]:
-    """Load the intents that a held run is waiting for.
+    """Load the intents that a run is waiting for while it is paused in the orchestrator's queue.
 
-    The intents list the run's governed assets, which are the only assets that a credential has to cover.
+    The intents list the run's governed assets. A credential that signs the run's launch ticket has to cover only those
+    assets.
     """
     steps = (
         list_linked_intents(core, bytes.fromhex(step.intent)) for step in paused_run.steps if step.intent

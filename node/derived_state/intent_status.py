@@ -1,7 +1,10 @@
-"""Derives an intent's status, votes, inputs, and classes, and whether it is replaced or outdated. Nothing is stored.
+"""Derives information about an intent from the node's records, without storing anything.
 
-A partner's intent is driven by the partner's own node. This node has only the records that have reached it, which are
-the decisions on the intent and the votes, including this organization's.
+The information includes the intent's status, votes, inputs, and data classes, and whether the intent has been replaced
+or is outdated.
+
+For a partner's intent, the partner's node collects the votes. This node knows only its own votes and whichever other
+votes and decisions have reached it.
 """
 
 from __future__ import annotations
@@ -40,11 +43,11 @@ WITHDRAWN: Final = "withdrawn"
 def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
     """Return the status of an intent, such as `permitted` or `deferred`.
 
-    For this node's own intents, this is the tracked status. Otherwise, it follows from the latest decision that the
-    node has, or is `seen` if there is none.
+    The node tracks the status of its own intents directly. If this organization has left the coalition, its undecided
+    intents are `deferred`, because they are waiting for it to be readmitted.
 
-    An intent is `withdrawn` if its organization revoked it before a decision. A former member's open intents are
-    `deferred`, because they are waiting for that member to be readmitted.
+    For any other intent, the status follows from the latest decision that this node has received. Without a decision,
+    the status is `withdrawn` if the intent's organization has revoked it, and `seen` otherwise.
     """
     tracked = core.requester.peek(record.id)
     if tracked is not None:
@@ -200,7 +203,10 @@ def _get_epoch_governance(core: CoalitionCore, epoch: EpochState) -> Governance 
 def get_output_data_classes(
     core: CoalitionCore, intent: Intent, governance: Governance | None
 ) -> dict[str, list[str]]:
-    """Return the data classes that `governance` assigns to each output of an intent, or else those of its inputs."""
+    """Return the data classes of each output of an intent, under the policies in `governance`.
+
+    If those policies assign no data class to an output, the data classes of that output's inputs are returned instead.
+    """
     if governance is None:
         return {}
     by_asset: dict[str, list[str]] = {}
@@ -224,8 +230,11 @@ def has_conflicting_outputs(
 ) -> bool:
     """Check whether two intents of a run are mutually exclusive, because they write the same outputs.
 
-    The intents must be in the same environment. If their code differs, one shared partition is enough. With the same
-    code, all partitions must match, because a run may also request just part of a step.
+    Only intents in the same environment can conflict:
+
+    - If their code differs, they conflict as soon as they share one output partition.
+    - If their code is the same, they conflict only if they write exactly the same partitions, because a run may also
+      submit an intent for just part of a step.
     """
 
     def get_output_slots(intent: Intent) -> set[tuple[str, str, int]]:
@@ -274,9 +283,9 @@ def _list_intents_in_same_run(
 
 
 def is_pending_with_stale_inputs(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Check whether an intent that has not started yet has an input with a newer version.
+    """Check whether one of an intent's inputs has gotten a newer version before the step has started.
 
-    The intent must be either open, or permitted and not known to have started.
+    The result is false unless the intent is either still undecided, or permitted with no record that work has begun.
     """
     if not is_intent_open(core, intent):
         if get_intent_status(core, intent) != "permitted":

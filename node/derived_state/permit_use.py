@@ -1,4 +1,6 @@
-"""Checks that a permit is still usable, that a version complies with it, and that its version slots are free.
+"""Checks that a permit is still usable, and that a new version complies with its permit.
+
+This module also checks that no other step has taken the version number that the permit is for.
 
 Spec: docs/spec/decision.md section 7.
 """
@@ -41,8 +43,11 @@ def is_permit_invalidated(
 ) -> bool:
     """Check whether records that the voters had not seen, such as revocations, change what a permit allows.
 
-    A member can't invalidate a permit by repeating what the voters already knew, or by withdrawing one of its own
-    statements that nothing depends on. Otherwise, any member could cancel a permit and the work that was done under it.
+    Two kinds of new records are ignored, because any member could otherwise use them to cancel a permit and the work
+    done under it:
+
+    - A record that only repeats what the voters already knew.
+    - A member's withdrawal of its own approval or report, if the permit's terms don't depend on it.
 
     Raises:
         `RequestRefusedError`: with the code `not_permitted` or `governance_missing`, if this node lacks the records
@@ -98,7 +103,11 @@ def find_unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> V
 def require_version_within_permit(
     materialization: MaterializationRecord, permitted: PermittedPartition
 ) -> None:
-    """Refuse a version that has a column that its permit doesn't allow, or lacks the attested process's signature."""
+    """Refuse a new version that doesn't comply with its permit.
+
+    The version must contain only columns that the permit allows. If the permit relies on hardware attestation of a
+    process, that process must also have signed the version.
+    """
     if extra_columns := permitted.find_disallowed_columns(materialization.content.columns):
         raise RequestRefusedError(
             "column_not_permitted", f"The permit does not allow the column {extra_columns[0]}."
@@ -137,10 +146,10 @@ def require_version_within_permit(
 def require_version_slot_free(
     core: CoalitionCore, intent: VerifiedRecord[Intent], asset: str, partition: str
 ) -> None:
-    """Refuse an intent if another intent has written the same version of the partition in the meantime.
+    """Refuse an intent if another intent has since taken the version number that it requested for a partition.
 
-    If two intents request the same generation (version number), the first to finish gets it. The other must be
-    submitted again for the next generation.
+    If two intents request the same version number, the first to finish gets it. The other must be submitted again for
+    the next number.
     """
     for group in intent.body.classes:
         index = group.find_partition_index(partition) if group.asset == asset else None
@@ -174,7 +183,10 @@ def require_version_slot_free(
 
 
 def get_committed_partitions(related: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
-    """Return the partitions of an asset that were committed under a permit, according to the `related` records."""
+    """Return the partitions of an asset for which a version was committed under a given permit.
+
+    Only the materialization records in `related` are searched.
+    """
     return {
         r.body.partition
         for r in related
@@ -190,10 +202,12 @@ def _extract_permit_terms(evaluation: GroupEvaluation) -> tuple[object, ...]:
 
 
 def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
-    """Compute how adverse records, such as revocations, affect the records that an intent's evaluation depends on.
+    """Compute how revocations, invalidations, and similar *adverse* records affect the evaluation of an intent.
 
-    Returns the effects, which don't depend on who signed the adverse records, and separately the IDs of the statements
-    (observations and verifications) that they invalidate.
+    Returns:
+        A pair. The first item summarizes the effects in a form that doesn't depend on who signed the adverse records.
+            The second contains the IDs of the approvals, check results, and similar reports that are now void. Those
+            are not included in the first item.
     """
     adverse = evaluate_adverse_records(
         context.candidates,

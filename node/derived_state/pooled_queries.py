@@ -50,9 +50,10 @@ def iter_pooled_queries(
 
 
 def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
-    """Return the asset ID of this organization's response to a pooled query, or of its pooled result.
+    """Return the ID of the asset in which this organization stores its output for a pooled query.
 
-    `kind` is `SITE_RESPONSES` for the response, or `POOLED` for the pooled result.
+    `kind` selects the output: `SITE_RESPONSES` for the organization's own response as a site, or `POOLED` for the
+    combined result of all sites.
     """
     return build_query_asset_id(core.identity.member, kind, question.body.table, core.coalition, question.id)
 
@@ -60,7 +61,10 @@ def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: 
 def iter_own_query_versions(
     core: CoalitionCore, question: QuestionRecord, kind: str = SITE_RESPONSES
 ) -> Iterator[VersionRecord]:
-    """Yield the versions of this organization's response to a pooled query, or of its pooled result, newest first."""
+    """Yield the versions of this organization's output for a pooled query, newest first.
+
+    `kind` selects the output: either the organization's own response as a site, or the combined result of all sites.
+    """
     for head in core.store.list_heads(
         get_own_query_asset_id(core, question, kind), "", coalition=core.coalition
     ):

@@ -49,8 +49,9 @@ def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
 def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """List the latest committed versions of current and former partners' assets, in this node's default environment.
 
-    A version that no step can read is flagged with `out_of_date` or `problem` instead of being omitted. Omitting it
-    would change the reader's asset graph, and a step that reads all partitions would silently skip it.
+    Versions that no step can read are listed too, and flagged with `out_of_date` or `problem`. If they were omitted,
+    the asset graph of the pipeline that reads them would change, and a step that reads all partitions would silently
+    skip them.
     """
     rows: list[PartnerAsset] = []
     heads, omitted = _select_partner_heads(core)
@@ -81,16 +82,17 @@ def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
 
 
 def count_omitted_partner_versions(core: CoalitionCore) -> int:
-    """Count the versions that `list_all_partner_assets` omits because a namespace has too many."""
+    """Count the versions that `list_all_partner_assets` omits because a partner's domain has too many to list."""
     return sum(
         sum(_select_partner_heads(coalition)[1].values()) for coalition in core.coalitions.list_active_cores()
     )
 
 
 def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
-    """Return the latest versions (heads) of partners' partitions, and the number that were omitted for each asset.
+    """Select the latest version of each partition of the partners' assets, up to a limit for each partner domain.
 
-    If a namespace exceeds the limit, its large assets split the limit evenly.
+    If a domain exceeds `PARTNER_SLOTS_MAX` versions, its assets with the most partitions are truncated to equal shares.
+    Returns the selected versions, and the number of omitted versions for each asset.
     """
     chosen: list[Head] = []
     members = (member for epoch in core.record_set.chain for member in epoch.members.values())

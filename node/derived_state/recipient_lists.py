@@ -28,9 +28,9 @@ _Sources: TypeAlias = frozenset[tuple[str, str]]
 
 
 class Exclusion(NamedTuple):
-    """An owner's asset whose recipient list omits a particular member.
+    """An asset that its owner has shared, but not with the member in question.
 
-    `asset` is `ANY_ASSET` if this node doesn't have the owner's recipient lists.
+    If this node doesn't know whom the owner shares its assets with, `asset` is `ANY_ASSET`.
     """
 
     core: CoalitionCore
@@ -61,7 +61,7 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
 
 
 def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
-    """Yield an `Exclusion` for each shared asset whose recipient list omits `receiver`.
+    """Yield an `Exclusion` for each asset that a partner shares with some members, but not with `receiver`.
 
     This includes shares in coalitions that this node has left.
     """
@@ -82,9 +82,10 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
 
 
 def _find_unknown_owners(core: CoalitionCore) -> set[str]:
-    """Return the partners whose recipient lists are missing because of a restore or a corrupted file.
+    """Return the partners for which this node no longer knows whom they share their assets with.
 
-    A partner is no longer returned once its lists have been received again.
+    That information can be lost through a restore from backup or a corrupted file. A partner is omitted from the result
+    once it has sent the information again.
     """
     stored, restores = core.partner_shares, len(core.restore_state.read_restores())
     if not restores and not stored.was_damaged:
@@ -123,7 +124,11 @@ def _trace_sources(newest: _CoalitionVersion) -> _Sources:
 
 
 def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_CoalitionVersion], _Sources]:
-    """Return the parent versions whose data a version may contain, and placeholders for parents with no record."""
+    """Return the versions that a version was directly derived from, and placeholders for those that can't be found.
+
+    If a parent version's record is missing, any asset of the version's owners may have been the source. Each
+    placeholder is therefore an `(owner, ANY_ASSET)` pair.
+    """
     body = version.body
     ids = set(body.inputs)
     if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS_SUFFIX):
@@ -153,11 +158,14 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
 
 
 def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
-    """Compute which partner assets a version is derived from, given the sources `inherited` from its parents.
+    """Compute the partner assets that a version is derived from, starting from those of its parents (`inherited`).
 
-    Sources are dropped if their owner waived the right to consent. The writer's own upstream assets are dropped as
-    well, because the writer chose this version's recipients itself. The version's asset is added if it belongs to a
-    partner.
+    The inherited set is adjusted in three ways:
+
+    - An asset is removed if its owner waived the right to consent.
+    - An asset is removed if it belongs to the version's writer, because that writer chose the version's recipients
+      itself.
+    - The version's own asset is added if it belongs to a partner.
     """
     exempt = {version.member}
     for coalition, counterpart in list_records_across_coalitions(core, version) if inherited else ():

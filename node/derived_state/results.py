@@ -1,7 +1,8 @@
-"""Finds versions that need approval before release, and checks whether they are copied, superseded, or outdated.
+"""Finds the versions that need approval before they are released to a partner, and checks their state.
 
-In this module, a *result* is a version written by this organization that must be approved individually (`each_version`)
-before a partner gets a copy. `comity.node.access_checks.copy_status` computes the status of each result.
+In this module, a *result* is a version that this organization wrote and that must be approved individually
+(`each_version`) before a partner gets a copy. The functions check whether a result has been copied, has been superseded
+by a newer version, or is outdated. `comity.node.access_checks.copy_status` computes the overall status of each result.
 
 Spec: docs/spec/policy.md section 8.2.
 """
@@ -93,9 +94,10 @@ def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
 
 
 def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
-    """Check whether releasing a version to recipient `to` is subject to per-version approval in any coalition.
+    """Check whether a version needs its own approval before it is released to the recipient `to`.
 
-    This is true if the version is awaiting approval, has awaited it before, or would need it.
+    The result is true if, in any coalition, the version is awaiting such an approval, has awaited one before, or would
+    need one.
     """
     for coalition_core, counterpart in list_records_across_coalitions(core, version):
         if not uses_per_version_approval(coalition_core.record_set):
@@ -112,9 +114,10 @@ def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, 
 def list_shareable_records(
     core: CoalitionCore, version: VersionRecord, member: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
-    """Return a version's records in the coalitions through which the version could be released to `member`.
+    """Find the coalitions through which a version could be released to a recipient, and its record in each.
 
-    For a specific member, only the first such coalition is included. `member` may also be `EVERYBODY`.
+    The recipient, `member`, is either a member ID or `EVERYBODY`. For a member ID, only the first such coalition is
+    returned.
     """
     records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
     if member != EVERYBODY:
@@ -213,8 +216,8 @@ def list_version_approvals(
 def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     """Explain why a version awaiting release is outdated, or return an empty string if it is not.
 
-    A version is outdated by changes since its permit was issued, such as to the rules or a filter list, in any of its
-    coalitions.
+    A version is outdated if something relevant, such as the rules or a filter list, has changed since its permit was
+    issued. Every coalition in which the version is recorded is checked.
     """
     records, lists_seen = list_records_across_coalitions(core, version), set[str]()
     extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
@@ -247,7 +250,10 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
 
 
 def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
-    """Return what blocks the release of a version to recipient `to` in one coalition, keyed by member."""
+    """Return the unmet conditions, such as approvals, for releasing a version in one coalition, keyed by recipient.
+
+    `to` is either one member or `EVERYBODY`, which stands for all partners.
+    """
     others = [member for member in core.record_set.epoch.members if member != core.identity.member]
     if to == EVERYBODY and not others:
         partners = (
@@ -263,7 +269,7 @@ def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) 
 
 
 def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
-    """Merge the blockers of several releases into a single `ReleaseNeeds`, without duplicates."""
+    """Merge the unmet conditions of several releases, such as missing approvals, and remove duplicates."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, blockers), strict=True)
     return ReleaseNeeds(*(tuple(dict.fromkeys(name for names in field for name in names)) for field in lists))
 
@@ -311,12 +317,13 @@ def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str
 def _explain_changed_filter_list(
     core: CoalitionCore, version: VersionRecord, input_lists: set[str], extract_lists: set[str]
 ) -> str:
-    """Describe a filter list that has changed since it was last applied to a version or to its upstream data.
+    """Describe a filter list that has changed since it was applied to a version or to that version's upstream data.
 
     Return an empty string if no list has changed.
 
     Args:
-        input_lists: Updated in place with the filter lists that the records reference as inputs.
+        input_lists: An output parameter. The names of the filter lists that are found among the inputs in the version's
+            lineage are added to this set.
     """
     pending, seen = [(version, _get_applied_filter_lists(version) | extract_lists)], set[bytes]()
     while pending:
@@ -362,9 +369,10 @@ def _get_applied_filter_lists(version: VersionRecord) -> set[str]:
 
 
 def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> set[str]:
-    """Return the filter lists that were applied to the rows behind a site's response to a pooled query.
+    """Return the filter lists that were applied to the rows from which a site computed its pooled query response.
 
-    The lists were applied to the extract, which is another output of the same permit.
+    The lists were not applied to the response itself, but to an extract of the site's table. That extract is another
+    output of the response's permit.
     """
     permit = (
         core.record_set.get(version.body.permit, Permit)

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 def get_revocation_status(core: CoalitionCore, target: AnyRecord) -> RevocationStatus:
     """Return `revoked` or `suspended` if an authorized party has revoked or suspended a record, and `""` otherwise.
 
-    After a restore from backup, a credential also takes the status of its counterparts in the other coalitions.
+    A restore from backup can lose revocations. After a restore, a credential therefore also counts as revoked or
+    suspended if the equivalent credential in another coalition is.
     """
     credential_chain, now = collect_author_credentials([target], core.record_set.get), core.clock.now()
     adverse = core.record_set.list_adverse_records({target.id})
@@ -89,10 +90,13 @@ def _build_revoked_record(
 def compute_credential_state(
     core: CoalitionCore, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
-    """Return a credential's status at time `now`, and the time at which it was replaced, if any.
+    """Return a credential's status at the time `now`, and the time at which it was replaced, if any.
 
-    `replaced` is the result of `compute_replacement_times`. A credential is reported as replaced only if it is not
-    revoked, suspended, expired, or void.
+    The status is `replaced` only if the credential is otherwise valid, that is, not revoked, suspended, expired, or
+    void.
+
+    Args:
+        replaced: The time at which each credential is replaced, by ID, from `compute_replacement_times`.
     """
     since = replaced.get(record.id, 0)
     since = since if since <= now else 0
@@ -103,10 +107,10 @@ def compute_credential_state(
 
 
 def compute_replacement_times(core: CoalitionCore, now: int) -> dict[bytes, int]:
-    """Map the ID of each replaced credential to the time its replacement takes effect, which may be after `now`.
+    """Map the ID of each replaced credential to the time its replacement takes effect, which may be in the future.
 
-    A credential is replaced if a later credential for the same subject succeeds it, directly or through a chain of
-    renewals. If the newest credential in the chain is no longer valid, it replaces nothing.
+    A credential is replaced once it has been renewed for the same holder, possibly several times in a row. A renewal
+    that is no longer valid replaces nothing, unless it has itself been replaced by a valid one.
     """
     since: dict[bytes, int] = {}
     for record in core.record_set.list_by_type(Credential):

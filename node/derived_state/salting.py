@@ -22,10 +22,14 @@ PermittedIntent = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Pe
 
 
 def find_outputs_to_salt(step: Sequence[PermittedIntent]) -> set[str]:
-    """Return the output assets whose digests should be salted if the store supports salting.
+    """Return the outputs of a step whose content digests should be salted, so that no one can guess the content.
 
-    These are the sealed outputs and those whose data class needs per-version approval, even if no member may currently
-    receive them. All outputs of pooled queries are salted, because a few counts are easy to guess.
+    The salt is applied only if the asset's store supports it. These outputs are included:
+
+    - Sealed outputs.
+    - Outputs whose data class requires approval of each version before release, even if no member may currently receive
+      them.
+    - All outputs of pooled queries, because a few counts are easy to guess.
     """
     if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
         return {output.group.asset for _, output in _iter_permitted_outputs(step)}
@@ -47,7 +51,11 @@ def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
 
 
 def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) -> bool:
-    """Check whether the digest of discarded data, such as an extract, could reveal a salted version's content."""
+    """Check whether the digest of data that a step discards, such as an extract, must be salted.
+
+    This is the case if the step's output or any of its inputs has a salted digest. An unsalted digest of the discarded
+    data could then let someone confirm a guess about that content.
+    """
     if asset in find_outputs_to_salt(step):
         return True
     return any(
@@ -62,11 +70,13 @@ def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) ->
 def _iter_permitted_outputs(
     step: Sequence[PermittedIntent],
 ) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
-    """Yield a step's permitted outputs in each coalition, as candidates for salting.
+    """Yield a step's permitted outputs in each coalition, as candidates for having their digests salted.
 
-    Nothing is yielded for an adoption, which writes no data, or before the fifth edition of the protocol. A version has
-    the same digest in all coalitions, so the editions of the coalitions with partners decide, because their members see
-    the digest.
+    Nothing is yielded for an adoption, because it writes no data.
+
+    Salting also requires the fifth edition (version) of the protocol. An asset version has the same digest in every
+    coalition, so it is enough for one of the step's coalitions to use that edition. If any of those coalitions includes
+    partners, only such coalitions count, because the salt is meant to hide the content from partners.
     """
     cores = [core for core, _, _ in step]
     deciding_cores = [core for core in cores if not core.is_sole_member] or cores

@@ -30,7 +30,8 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
     """Check whether a coalition's policies require an asset's data to be sealed.
 
-    This considers both the asset's current data class and the data classes recorded in `state`.
+    This considers the data class that the policies currently assign to the asset. It also considers the data classes in
+    `state`, which were recorded for a particular version.
     """
     sealed_classes = [name for bundle in core.policies for name in bundle.policy.sealed]
     if not sealed_classes:
@@ -60,9 +61,10 @@ def is_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
 
 
 def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
-    """Return the other versions of the same partition and environment that have the same digest as `version`.
+    """Return the other versions of a partition whose content digest is the same as that of a given version.
 
-    Only the `KEYS_MAX` nearest generations (version numbers) are searched.
+    The search covers only the same environment, and only the `KEYS_MAX` version numbers that are closest to the given
+    version's.
     """
     body, slot = version.body, (version.member, version.body.asset, version.body.partition)
     generations = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
@@ -100,10 +102,10 @@ def iter_permitted_inputs(
     classes: Iterable[PermittedGroup],
     among: Iterable[bytes] | None = None,
 ) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
-    """Yield the input versions of the given permitted outputs, each paired with its coalition.
+    """Yield the input versions of some permitted outputs, each paired with the coalition that has its record.
 
-    Cross-coalition inputs are included. If `among` is given, inputs from the same coalition are loaded only if their
-    IDs are in `among`.
+    Inputs from other coalitions are always included. To limit the inputs from the intent's own coalition, pass their
+    IDs in `among`.
     """
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:
@@ -129,11 +131,13 @@ def iter_permitted_inputs(
 
 
 def require_attested_recipient(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:
-    """Check that a request for decryption keys was signed by the process that was attested for the permit.
+    """Check that a request for decryption keys comes from the process that a permit was issued to.
+
+    This applies only if the voters accepted attestation evidence for a specific process. That process must have signed
+    the public key to which the decryption keys will be sent.
 
     Raises:
-        `RequestRefusedError`: `key_refused` if the voters accepted a process's attestation and that process did not
-            sign the recipient's key.
+        `RequestRefusedError`: `key_refused` if that signature is missing or invalid.
     """
     for key in {output.claim.state.context_key for output in classes} - {b""}:
         if not verify_signature(

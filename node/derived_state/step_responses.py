@@ -1,4 +1,7 @@
-"""Builds one coalition's response to a step from its intent's status: outcome, causes, needs, and outputs."""
+"""Builds the API response that tells a step the status of its intent in one coalition.
+
+The response contains the outcome, the causes, the unmet requirements (*needs*), and the permitted outputs.
+"""
 
 from __future__ import annotations
 
@@ -108,9 +111,9 @@ def build_step_response(
     """Build the API response that tells a step the current status of its intent.
 
     Args:
-        restrictions: Whether the causes of an undecided intent also include the rules that would restrict it. These
-            rules don't explain why the intent is waiting, but its approvers read them.
-        by_asset: Whether to also report the causes and needs for each asset of an undecided intent.
+        restrictions: Whether an undecided intent's causes should include the rules that would restrict its output.
+            These rules don't explain why the intent is waiting, but they are useful to approvers.
+        by_asset: Whether to also report an undecided intent's causes and unmet requirements for each asset.
 
     Raises:
         `RequestRefusedError`: `not_found` if this node has no such intent.
@@ -222,7 +225,10 @@ def _depends_on_code_reviews(core: CoalitionCore, permit: Permit) -> bool:
 def _build_permit_outputs(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit
 ) -> list[PermittedOutput]:
-    """Build a permit's outputs for a step response, including which column classes each output inherits or drops."""
+    """Describe the outputs that a permit allows, in the format of the API response to a step.
+
+    Each description includes the column classes that the output inherits or drops.
+    """
     outputs = build_outputs_from_claims(intent.body, permit.claims, core.record_set.get_governance())
     outputs = add_node_details_to_exports(core, outputs)
     return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))
@@ -231,9 +237,9 @@ def _build_permit_outputs(
 def _list_deferred_partitions(
     core: CoalitionCore, intent: Intent, permit: Permit
 ) -> list[PartitionReference]:
-    """Return the asset partitions that a permit omits although no vote refused them.
+    """Return the asset partitions that were left out of a permit because they were deferred rather than refused.
 
-    Each of these partitions is waiting for an unmet requirement.
+    Each of these partitions is waiting for a requirement, such as an approval, to be met.
     """
     votes = core.record_set.get_all(permit.votes, Vote)
     decided_indices = find_refused_groups(votes) | {claim.index for claim in permit.claims}
@@ -244,7 +250,10 @@ def _list_deferred_partitions(
 def _list_unpermitted_outputs(
     core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Claim]
 ) -> list[OmittedOutput]:
-    """Return the intent's outputs that are not covered by the permit's `claims`, with the voters' causes and needs."""
+    """Return the outputs of an intent that were not permitted, each with the voters' causes and unmet requirements.
+
+    `claims` are the parts of the permit, one for each permitted group of outputs.
+    """
     claimed = {claim.index for claim in claims}
     unpermitted: list[OmittedOutput] = []
     for index, group in enumerate(tracked.intent.body.classes):
@@ -293,9 +302,11 @@ def convert_obligation_for_step(obligation: Obligation) -> CodedReason:
 def build_outputs_from_claims(
     intent: Intent, claims: Iterable[Claim], governance: Governance | None = None
 ) -> list[PermittedOutput]:
-    """Convert a permit's claims to the API objects that a step receives, one per permitted asset partition.
+    """Convert a permit to the API objects that a step receives, one per permitted asset partition.
 
-    If `governance` is given, the outputs also include information about their column classes.
+    Args:
+        claims: The parts of the permit, each of which specifies what is allowed for one group of the intent's outputs.
+        governance: The coalition's policies. If given, the objects also include information about column classes.
     """
     outputs: list[PermittedOutput] = []
     for permitted in list_permitted_groups(intent, claims):
@@ -350,7 +361,10 @@ def build_outputs_from_claims(
 
 
 def _list_exempt_columns(governance: Governance, asset: str) -> list[str]:
-    """Return the columns of an asset that its policy entries may exempt from a column class."""
+    """Return the columns of an asset that may be exempt from the rules for their class.
+
+    These are the columns that the asset's policy entries list as `plain`, or transform, for example by masking.
+    """
     export_columns = (
         name for export in governance.list_exports(asset) for name in (*export.plain, *export.replaced)
     )

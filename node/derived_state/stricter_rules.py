@@ -30,7 +30,9 @@ A step can read 10,000 versions, and a held run polls its inputs every second.
 def find_outdated_columns(
     core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None
 ) -> tuple[str, ...]:
-    """Return the columns of an input version that the policy now withholds and that a step could pass downstream.
+    """Return the columns of an existing version that the policy now withholds, but that a step could pass on.
+
+    The version is one of the step's inputs, and was written under a less strict policy.
 
     Args:
         output_columns: The columns that the step writes, or `None` if it may write any column.
@@ -45,9 +47,10 @@ def find_outdated_columns(
 def _find_newly_dropped_and_replaced(
     record_set: RecordSet, epoch: bytes, version: bytes
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the columns of a version that the current policies would newly drop, and those they would replace.
+    """Return the columns of an existing version that the current policies would treat more strictly.
 
-    `epoch` must be the ID of the current epoch. Otherwise, both tuples are empty.
+    The first tuple has the columns that would now be dropped. The second has those that would now be masked,
+    pseudonymized, or generalized. Both are empty unless `epoch` is the ID of the current epoch.
     """
     governance, record = record_set.get_governance(), record_set.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:

@@ -1,6 +1,10 @@
 """Finds unclassified assets, which may be exports that a closed policy has missed.
 
-An unclassified asset has personal columns, has no downstream reader, and matches only `internal` wildcards.
+An asset is unclassified if all of the following are true:
+
+- It has personal columns.
+- No other asset reads it.
+- The only policy entries that match it are wildcards with the data class `internal`.
 """
 
 from __future__ import annotations

@@ -70,9 +70,9 @@ def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
-    """Refuse an approval, ticket, or delegation signed with a credential that is not trusted after a restore.
+    """Refuse an approval, ticket, or delegation if a restore from backup has put the signer's credential in doubt.
 
-    Objections are still accepted, whichever credential signed them.
+    Records that object to something, such as revocations and declined approvals, are accepted under any credential.
 
     Raises:
         `RequestRefusedError`: for the same reasons as `require_confirmed_credential`.

@@ -1,9 +1,13 @@
 """Finds the classified columns that an output may contain even though it does not declare them.
 
-These are the classified columns of the output's inputs and those that a policy lists for the output. Evaluation stops
-propagating the classes of undeclared columns, which is correct only if something verifies that the output lacks those
-columns. If the output's data will never be inspected, the columns are therefore added to the intent. For other outputs,
-the pipeline integration receives the columns and must check that they are absent.
+The candidates are the classified columns of the output's inputs, and the columns that a policy classifies for the
+output.
+
+Voting nodes assume that an output has only its declared columns, so it inherits no classes from the others. This module
+makes that assumption safe in one of two ways:
+
+- If Comity will never inspect the output's data, the candidates are added to the intent as if they were declared.
+- Otherwise, the pipeline integration receives the candidates, and must check that the output doesn't contain them.
 """
 
 from __future__ import annotations
@@ -45,10 +49,10 @@ def add_undeclared_columns(
     outputs: Mapping[str, OutputSpec],
     assumed_inputs: Iterable[VerifiedInput],
 ) -> tuple[PartitionGroup, ...]:
-    """Add undeclared classified columns to each output of an intent whose data Comity will not inspect.
+    """Declare the classified columns that an output may contain, if Comity will not inspect that output's data.
 
-    Returns the updated partition groups. Column names are not carried across coalitions, so columns from another
-    coalition remain undeclared.
+    Takes the outputs of an intent, as groups of partitions, and returns them with those columns added. Columns from
+    another coalition's inputs are not added, because column names are never passed between coalitions.
     """
     if not any(output.is_unseen for output in outputs.values()):
         return tuple(partition_groups)
@@ -73,10 +77,14 @@ def annotate_omitted_columns(
     partition_groups: Sequence[PartitionGroup],
     crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
-    """Annotate each permitted output with the classified columns that it omits or could declassify by renaming.
+    """Annotate each permitted output with the classified input columns that the step must check for.
+
+    These are the columns that the output does not declare, and the columns that would lose their class if the step
+    renamed them.
 
     Args:
-        crossed: The versions in other coalitions that each cross-coalition input refers to, keyed by origin.
+        crossed: The step's input versions from other coalitions, keyed by the opaque ID that the intent uses for each
+            input.
     """
     if not any(output.columns for output in outputs):
         return outputs
@@ -125,10 +133,11 @@ def annotate_omitted_columns(
 def _find_classes_lost_by_rename(
     governance: Governance, group: PartitionGroup, classified: Mapping[bytes, str]
 ) -> list[ClassifiedColumnKeys]:
-    """Return the column classes that an output with declared columns could lose if an input column were renamed.
+    """Return the classes that a step could strip from an input column by writing the column under a new name.
 
-    This is the counterpart of `build_classified_keys` for declared columns. An output column counts as classified if a
-    policy or a column annotation accounts for it.
+    This function is for outputs that declare their columns, and `build_classified_keys` is for those that don't. A
+    class is returned only if some output column could be such a renamed copy, because neither a policy nor a column
+    annotation accounts for that column.
     """
     rules = (bundle.find_asset_rule(group.asset) for bundle in governance.policies)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
@@ -172,12 +181,14 @@ def _collect_classified_columns(
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
     """Collect the classified columns that each output of an intent may contain.
 
+    Columns are identified by their *keys*, which are short hashes of their names.
+
     Args:
-        extra_inputs: A function that returns the inputs of a partition group that the intent does not list.
+        extra_inputs: A function that takes an output and returns any of its inputs that the intent does not list.
 
     Returns:
-        A list with one mapping per output, from column key to one of the column's classes, and a single mapping from
-        column key to column name for the names that are known.
+        Two values. The first is a list with one dict per output, which maps each column's key to one of the column's
+            classes. The second is a dict that maps keys to column names, where the names are known.
     """
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
@@ -231,9 +242,10 @@ def _collect_classified_columns(
 def _collect_version_classified_columns(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], names: set[str]
 ) -> dict[bytes, str]:
-    """Map the key of each classified column in a version to one of the column's classes.
+    """Map each classified column in a version to one of the column's classes.
 
-    As a side effect, add the column names that appear in the version's records to `names`.
+    The result's keys are hashes of the column names. As a side effect, the column names that appear in the version's
+    records are added to the set `names`.
     """
     names.update(version.body.content.columns)
     for intent in core.record_set.get_all([version.body.intent], Intent):
@@ -259,9 +271,9 @@ def compute_column_classes(
 
 
 def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]:
-    """Map each column key to one of the column's classes.
+    """Invert a mapping from classes to columns, so that each column's name hash (key) maps to one of its classes.
 
-    A class that applies to every column is omitted, because the declared columns still carry it.
+    A class that applies to every column of a table is omitted, because an output's declared columns inherit it anyway.
     """
     return {
         key: label[0] for label in sorted(classified) for key in classified[label] if key != ALL_COLUMNS_KEY
@@ -271,9 +283,11 @@ def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]
 def build_classified_keys(
     governance: Governance, group: PartitionGroup, state: GovernanceState
 ) -> list[ClassifiedColumnKeys]:
-    """Return the classes that an output column could lose by being renamed, with their input and output column keys.
+    """Return the classes that a step could strip from an input column by writing the column under a new name.
 
-    If an output declares no columns, its governance state also contains the keys of its inputs' classified columns.
+    This function is for outputs that declare no columns. For those, the permit's `state` lists the classified columns
+    of both the inputs and the output. Each class is returned with the name hashes (keys) of the input columns and of
+    the output columns that have it.
     """
     input_keys, output_keys = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
     for (name, origin), keys in unpack_column_classes(

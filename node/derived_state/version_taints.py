@@ -30,10 +30,13 @@ A credential chain has at most eight links, and one taint per link is enough.
 def list_version_taints(
     core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord
 ) -> list[LaterProblem]:
-    """List what taints a version: revoked credentials or key certificates behind it, and its invalidated inputs.
+    """List the problems that were discovered in a version's lineage after the version was written.
 
-    The next decision about using the version takes these taints into account. An invalidated input produces an entry of
-    kind `observation`. `compromised_since` is 0 if the revocation does not state when the key was compromised.
+    A problem (*taint*) is either a revoked credential or certificate that the version relies on, or an invalidated
+    input. These problems are taken into account the next time that a step requests to use the version.
+
+    An entry for an invalidated input has the kind `observation`. In an entry for a revocation, `compromised_since` is 0
+    unless the revocation states when the key was compromised.
     """
     record_set = core.record_set
     authority_ids: list[bytes | None] = [

@@ -89,7 +89,7 @@ def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> Ru
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
-    """Return the verification records in which the writer explains why a staged result was not committed."""
+    """Return the records in which a writer explains why it discarded a step's output instead of committing it."""
     related_records = (
         *core.record_set.list_by_subject(staged.id),
         *core.record_set.list_adverse_records({staged.id}),
@@ -144,7 +144,9 @@ def iter_permit_problems(
 def list_adverse_findings(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[Finding]:
-    """Return a finding for each record, such as a revocation or an invalidation, that now counts against a version.
+    """Return the current reasons why a version should not be used, such as a revocation or an invalidation.
+
+    Each `Finding` corresponds to a record that counts against the version.
 
     Raises:
         `RequestRefusedError`: `governance_missing` if the node has not received the current taxonomy or policies.

@@ -1,8 +1,8 @@
 """Sets up the three temporary members of `comity dev` and runs their first decision.
 
-The setup covers node directories, free ports, the coalition, and credentials. Real organizations do this with CLI
-commands, each on its own machine. Don't copy this approach for them, because in a real coalition only the organization
-itself has its key.
+The setup covers node directories, free ports, the coalition, and credentials. It all happens in one process that has
+every member's keys. Don't copy this approach for a real coalition, where each organization keeps its own key and runs
+the CLI commands on its own machine.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Starts Dagster for `comity dev` and `comity init`: the webserver, and a program that reads or runs a project.
+"""Starts the Dagster subprocesses for `comity dev` and `comity init`.
 
-That program is part of the Dagster bridge.
+One subprocess is Dagster's webserver. The other is a helper program from `comity.dagster_bridge` that inspects or runs
+the user's project.
 """
 
 from __future__ import annotations

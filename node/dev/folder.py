@@ -1,15 +1,15 @@
 """Defines the `comity dev` folder, the checks for `--keep`, and the dev coalition's names, environment, and rules.
 
-The folder contains three temporary organizations for one person to experiment with. All of their keys are in one user's
-folder, so they offer no protection from each other. Everything that they create belongs to the environment
-`preview/dev`. Several safeguards ensure this:
+The folder contains three temporary organizations for one person to experiment with. That person has all of their keys,
+so the organizations offer no protection from each other. Several safeguards therefore confine everything that they
+create to the environment `preview/dev`:
 
 - Every credential that `comity dev` issues is bound to that environment.
 - The coalition's policy, which all three members have signed, refuses any other environment, regardless of which
   credentials are issued later.
-- The owners' rules refuse the use of their data in any other environment.
+- Each member's rules as a data owner refuse the use of its data in any other environment.
 - No node accepts a preview's output in production, and no policy can change that (docs/spec/lineage.md section 1).
-- The coalition has no other members, and their names end in `.test`, a domain that no one can own (RFC 6761).
+- The coalition has only these three members, whose names end in `.test`, a domain that no one can own (RFC 6761).
 """
 
 from __future__ import annotations

@@ -16,13 +16,12 @@ _deferrals: Final[list[bool]] = []
 
 
 def install_interrupt_handlers() -> None:
-    """Make stop signals raise `KeyboardInterrupt`, and repeat it every second until `ignore_interrupts` is called.
+    """Make Ctrl-C, SIGTERM, and SIGHUP (a closed terminal) all raise `KeyboardInterrupt`.
 
-    The exception is repeated because Python discards exceptions that are raised inside some of its own calls, such as
-    those around a fork.
+    After a signal, the exception is raised again every second until `ignore_interrupts` is called. This is necessary
+    because Python discards exceptions that are raised inside some of its own calls, such as those around a fork.
 
-    SIGTERM and a closed terminal (SIGHUP) are treated like Ctrl-C. A process that was started with `nohup` still
-    ignores a closed terminal.
+    A process that was started with `nohup` still ignores SIGHUP.
     """
     signal.signal(signal.SIGALRM, _handle_interrupt)
     for number in _STOP_SIGNALS:
