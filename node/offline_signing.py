@@ -29,12 +29,14 @@ from comity.protocol.errors import ConfigError
 def open_stopped_node(
     home: NodeDirectory, held: Store | None = None
 ) -> Generator[dict[NodeDirectory, CoalitionCore]]:
-    """Open a stopped node's stores without any networking, and yield the core for each coalition.
+    """Open a stopped node without any networking, and yield a `CoalitionCore` for each of its coalitions.
 
-    As at startup, this locks the stores, starts their logs, and signs the current audit mode setting.
+    Like a normal startup, this locks the coalitions' stores, prepares their logs, and signs the current audit mode
+    setting.
 
     Args:
-        held: The store of the coalition at `home`, if the caller has already opened it.
+        home: The node directory, with one coalition selected.
+        held: The selected coalition's store, if the caller has already opened it.
 
     Raises:
         `ConfigError`, `StoreError`: for problems that would also prevent the node from starting.

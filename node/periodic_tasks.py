@@ -1,7 +1,11 @@
 """The periodic tasks that keep a running node in sync with one coalition.
 
-The tasks refresh the list of peers and the files that the node writes for other programs, enforce the withdrawal
-periods of filter lists, erase old withheld values, and withdraw stale intents.
+The tasks do the following:
+
+- Refresh the list of peers, and the files that the node writes for other programs.
+- Mark versions as out of date once the grace period for a consent withdrawal has ended.
+- Erase old values that the node stored to show what a policy withheld.
+- Withdraw intents that can no longer succeed.
 """
 
 from __future__ import annotations
@@ -67,10 +71,10 @@ class PeriodicTasks:
         return self.transport.addresses
 
     def resolve_node_addresses(self) -> dict[str, tuple[str, ...]]:
-        """Return the network addresses of each node, keyed by node name.
+        """Return the network addresses of each node in the coalition, keyed by node name.
 
-        Addresses in the settings take precedence. Otherwise, use the addresses in the coalition file and those that the
-        node has announced.
+        Addresses in this node's settings take precedence. For any other node, the result combines its addresses from
+        the coalition file with those that it has announced.
         """
         file = self.directory.file
         try:
@@ -135,8 +139,8 @@ class PeriodicTasks:
     def _update_own_addresses(self) -> CoalitionFile:
         """Update this node's addresses in its coalition file, and return the file's contents.
 
-        If every member's address has changed, no node can reach another. Giving this file to another member lets it
-        learn this node's address.
+        This helps with recovery if all members' addresses change and no node can reach another. The operator can then
+        give the file to another member, whose node learns this node's new address from it.
 
         Raises:
             `ConfigError`: if a file cannot be read or written.
@@ -158,10 +162,13 @@ class PeriodicTasks:
         return file
 
     async def run_withdrawal_period_checks(self) -> None:
-        """Mark versions as out of date if their withdrawal period has expired, each minute and when a policy arrives.
+        """Repeatedly mark versions as out of date once the grace period for a consent withdrawal has ended.
 
-        Only the node's first coalition runs the once-a-minute check. This task also fetches the versions that partners
-        have marked as out of date, so that `uses` and reports can list them.
+        The check runs whenever a policy arrives. It also runs once a minute, but only in the task for the node's first
+        coalition.
+
+        This task also fetches the records of versions that partners have marked as out of date, so that `comity uses`
+        and audit reports can list them.
         """
         changed = self.service.get_governance_change_event()
         while True:
@@ -186,11 +193,13 @@ class PeriodicTasks:
         return times
 
     async def run_refresh_loop(self) -> None:
-        """Call `refresh` every minute, and whenever an epoch, certificate, or policy arrives or addresses may be new.
+        """Call `refresh` every minute, and also when an epoch, certificate, policy, or address may have changed.
 
-        After each refresh, withdraw this node's undecided intents that can no longer succeed. Every `ERASE_INTERVAL_S`
-        seconds, erase withheld values that are too old. After a person withdraws consent, erase all earlier withheld
-        values, because the node cannot tell which of them belong to that person.
+        After each refresh, withdraw this node's undecided intents that can no longer succeed.
+
+        The loop also erases the values that the node stored to show what a policy withheld. Values that are too old are
+        erased every `ERASE_INTERVAL_S` seconds. After a person withdraws consent, all earlier values are erased,
+        because the node can't tell which of them belong to that person.
         """
         next_erase_at, last_seen = trio.current_time(), 0
         while True:

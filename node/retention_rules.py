@@ -1,12 +1,16 @@
-"""Declares how backup, restore, pruning, key renewal, and withdrawal affect each of a node's files and tables.
+"""Declares how maintenance operations affect each of a node's files and database tables.
 
-The backup, restore, and pruning code reads these rules. `tests/node/maintenance/test_retention_rules.py` checks the
-remaining rules against a node's actual behavior, and tests that run whole nodes fail if a node directory contains a
-file or table that is not listed here.
+The operations are:
 
-Key renewal (`new_key`) means `comity key renew`. Withdrawal means what follows a person's withdrawal of consent: a
-filter list's withdrawal period expires, and the node deletes its own affected files. Unless a rule says otherwise, key
-renewal, withdrawal, and pruning leave a file or table unchanged.
+- Backup, restore, and pruning. The code for these operations reads the rules in this module.
+- Key renewal (`new_key`), which means `comity key renew`.
+- Withdrawal, in which the node deletes its affected files after a person has withdrawn consent and the grace period has
+  ended.
+
+Unless a rule says otherwise, key renewal, withdrawal, and pruning leave a file or table unchanged.
+
+`tests/node/maintenance/test_retention_rules.py` compares the rules that no code reads with a node's actual behavior. In
+addition, tests that run whole nodes fail if a node directory contains a file or table that is not listed here.
 """
 
 from __future__ import annotations
@@ -29,8 +33,8 @@ class FileRetentionRule:
 
     Attributes:
         name: The path in the node directory, as one regular expression for each component, separated by slashes.
-        backup: How the file is backed up. A `large` file never changes, so it does not need to be copied first. A
-            `database` is copied by SQLite.
+        backup: How the file is backed up: `copied`, `large`, `database`, or `left out`. A `large` file never changes,
+            so it is archived directly, without a temporary copy. A `database` is copied by SQLite.
         restore: Whether the file is restored as it was (`returns`), modified by the restore (`changes`), recreated by
             the restore or the node (`anew`), or `lost`.
         reason: The reason for the rule, if it is not obvious.
@@ -67,14 +71,14 @@ class FileRetentionRule:
 class TableRetentionRule:
     """How restore, pruning, and other maintenance operations treat one table in a node's databases.
 
-    Every table is backed up as part of its database.
+    Every table is backed up and restored as part of its database.
 
     Attributes:
-        restore: The rows are always restored. With `renewed`, the node does not rely on them, because the store is a
-            copy.
-        pruning: Which rows pruning deletes: `unneeded` rows (see `node/maintenance/pruning_plan.py`), or the rows that
-            match a SQL condition.
-        pruned_by: For a large table, the binary key column by whose ranges the table is pruned.
+        restore: `returns` if the node uses the restored rows. `renewed` if the node doesn't rely on them, because
+            the restored database is only a copy of the original.
+        pruning: Which rows pruning deletes. This is `stays` for none, `unneeded` for those that
+            `node/maintenance/pruning_plan.py` selects, or a SQL condition.
+        pruned_by: For a large table, the name of a binary key column. The table is pruned one range of keys at a time.
     """
 
     restore: Literal["returns", "renewed"] = "returns"

@@ -352,9 +352,9 @@ class _Node:
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
     def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
-        """Add a coalition's core to the node, link it to the other coalitions, and return its service.
+        """Add an opened coalition to the running node, and return the `CoalitionService` that serves it.
 
-        This runs on the worker thread.
+        The coalition is also linked to the node's other coalitions. This runs on the worker thread.
         """
         service, others = CoalitionService(core, self.worker), list(self._services.values())
         if others:
@@ -383,10 +383,11 @@ class _Node:
             write_coverage_file(home, coverage)
 
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
-        """Restart the node without a failed coalition, provided that it is a member of another working coalition.
+        """Restart the node without a coalition that has failed, if the node has another working coalition.
 
-        A call in one coalition can use another coalition's store, so for a `StoreError`, the file path in the message
-        determines which coalition failed.
+        The failed coalition is normally the one in which the error was raised. However, one coalition's code can use
+        another coalition's store. For a `StoreError`, the failed coalition is therefore identified by the file path in
+        the error message.
         """
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):

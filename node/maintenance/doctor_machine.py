@@ -1,6 +1,7 @@
-"""The doctor's checks of the host: clock, packages, environment, systemd unit, ports, disk, and store file.
+"""The host checks of `comity node doctor`: clock, packages, environment, systemd unit, ports, disk, and store.
 
-The store is read without a lock, and only if no node has it open. Opening it the way the node does would write to it.
+The checks read the store's database file without locking it, and only if no node has it open. They avoid the node's
+normal way of opening the store, because that writes to the file.
 """
 
 from __future__ import annotations
@@ -47,9 +48,10 @@ _MISSING_PACKAGE_MESSAGE: Final = "The package is not installed. Install it from
 
 
 def check_clock(context: DoctorContext) -> list[DoctorFinding]:
-    """Compare the system clock with signed timestamps and the node's clock, and look for skew-related declines.
+    """Check whether this machine's clock appears to be wrong.
 
-    A member declines to vote if a request's timestamp is too far from its own clock.
+    The clock is compared with the time at which the coalition was created, and with the running node's clock. The check
+    also warns if a member has declined to vote because a request's timestamp was too far from that member's clock.
     """
     now = context.clock.now()
     sync_command = "timedatectl set-ntp true"
@@ -358,7 +360,7 @@ def read_latest_epoch(path: Path, coalition: bytes) -> tuple[int, bytes] | None:
 
 
 def is_store_reverted(path: Path, key: bytes) -> bool:
-    """Check whether a closed store has recorded a disk revert under the node key with this ID."""
+    """Check whether a stopped node's store shows that its disk was reverted while the node used a given key."""
     with suppress(sqlite3.Error), closing(_connect_read_only(path)) as connection:
         return bool(
             connection.execute("SELECT 1 FROM logs WHERE key = ? AND ahead != x''", (key,)).fetchone()

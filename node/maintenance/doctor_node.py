@@ -344,7 +344,7 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def _get_credential_environment(credential: Any) -> str:
-    """Return the environment in which the node uses a credential, preferring production if it is covered."""
+    """Return the environment that the node uses a credential for: production if it is listed, or else the first."""
     realms: list[str] = credential["realms"]
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
@@ -375,9 +375,10 @@ def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
-    """Return a default finding that no offer, waiver, agreement, or code review is due for renewal.
+    """Report by default that no offer, waiver, agreement, or code review is due for renewal.
 
-    If one of them is expiring, a problem from the node's health status replaces this finding.
+    This function doesn't look for expiring items itself. If the node's health status reports one, the doctor shows that
+    report instead of this default finding.
     """
     return [
         build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
@@ -426,9 +427,10 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
 
 
 def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Report closed exports with undecided columns, and assets with personal columns that no step reads.
+    """Report closed exports that have undecided columns, and assets that may be exports without being declared.
 
-    A column is undecided if the export's policy entry doesn't mention it yet.
+    A column is undecided if the export's policy entry doesn't mention it yet. An asset may be an export if, for
+    example, it contains personal columns and no governed step reads it.
     """
     if not context.is_responding:
         yield build_skipped_finding("exports", _NODE_REQUIRED_MESSAGE)

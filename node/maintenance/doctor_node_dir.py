@@ -186,7 +186,10 @@ def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
-    """Check the saved address, if any, of an externally stored organization key, without accessing the device."""
+    """Check the saved `pkcs11:` or `command:` address of an organization key that is stored externally.
+
+    The address is optional. The device that it points to is not accessed.
+    """
     recovery_command = f"comity key show ADDRESS --remember --home {home.quoted_path}"
     try:
         entry = (
@@ -347,7 +350,7 @@ def check_membership(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Config) -> bool:
-    """Check whether none of the organization's nodes has a key that can vote for it in ballots."""
+    """Check whether the organization can't vote on configuration changes because no node has an accepted key."""
     epoch, member = context.epoch, config.member
     listed_key = get_ballot_key(decode_epoch(file.epochs[-1]), member)
     node_key = context.keys.get(NODE_KEY)
@@ -443,9 +446,10 @@ def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check the active policies for observers that aren't members and for entries that can never match.
+    """Check the active policies for entries that can never match, and for observers that aren't members.
 
-    If a policy requires sealing, also check that this node is able to seal data.
+    An observer is an organization whose failed checks also count against other members' assets. If a policy requires
+    sealing, also check that this node is able to seal data.
     """
     if context.file is None:
         yield build_skipped_finding("policies", "Requires an established coalition.")

@@ -1,7 +1,7 @@
 """Implements `comity renew`, which reissues expiring records on the same terms and sends them to the node.
 
-The running node only reports what is expiring. The command does the signing, and it renews only records that the same
-key signed originally.
+The running node only reports what is expiring, and the command does the signing. A record can be renewed only with the
+key that originally signed it.
 """
 
 from __future__ import annotations
@@ -106,7 +106,11 @@ def _decode_own_record(signing: SigningContext, item: ExpiringItem) -> SignedRec
 
 
 def _build_key_directory(signing: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
-    """Build a key directory with the members' keys and the keys in a credential's delegation chain."""
+    """Build a lookup table of public keys for verifying signatures.
+
+    It contains the members' keys. If a credential is given, it also contains that credential's key and the keys of the
+    credentials that it was delegated from.
+    """
     if credential is None:
         directory = KeyDirectory()
         directory.add_member_keys(decode_epoch(signing.read_coalition_file().epochs[-1]).members)
@@ -122,9 +126,10 @@ def _build_key_directory(signing: SigningContext, credential: SignedRecord | Non
 def _find_matching_certificate_expiry(
     item: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
 ) -> int:
-    """Return the expiry time that keeps the node's credential aligned with its certificate, or 0.
+    """Return an expiry time that makes the node's renewed credential expire together with its certificate.
 
-    If the credential expires at about the same time as a certificate, this is the expiry of a later certificate.
+    This applies if the old credential expires within an hour of one of the node's certificates, and a newer certificate
+    lasts longer. The result is then the newer certificate's expiry time. Otherwise, it is 0.
     """
     bodies = [decode_body(record, NodeCertificate) for record in certificates]
     if not any(abs(body.not_after - item.ends) < HOUR_S for body in bodies):
@@ -140,9 +145,10 @@ def _find_matching_certificate_expiry(
 def _sign_extended_consents(
     identity: SigningIdentity, record: SignedRecord, items: Sequence[ExpiringItem]
 ) -> tuple[SignedRecord, dict[str, int]]:
-    """Sign a new owner policy that extends the expiring consents and leaves everything else unchanged.
+    """Extend the organization's expiring consents to the use of its data, leaving its other terms unchanged.
 
-    Return the policy record and the new expiry times by data class.
+    The consents are part of a signed record called the owner policy. Return the newly signed owner policy, and the new
+    expiry time for each data class.
     """
     body, expiry_times = (
         decode_expected_body(record, OwnerPolicy, "an owner policy"),
@@ -204,10 +210,12 @@ def deliver_renewals(signing: SigningContext, records: Sequence[SignedRecord], *
 
 
 def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
-    """Renew a delegation, review, or approval under the newest credential of the key that originally signed it.
+    """Renew a delegation, review, or approval with the same personal key that originally signed it.
+
+    The renewal is signed under the key holder's longest-lasting active credential.
 
     Raises:
-        `ConfigError`: if a different key signed the original, or the key's credential doesn't allow a later expiry.
+        `ConfigError`: if a different key signed the original, or the holder's credential doesn't allow a later expiry.
         `NodeError`: if the node doesn't respond, or rejects the record.
     """
     record = parse_signed_record(base64.b64decode(item.record), item.what)
@@ -246,9 +254,10 @@ def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> t
 
 
 def renew_offer(signing: SigningContext, item: ExpiringItem) -> int:
-    """Have the node validate and offer the same table again with the same options, and return the new expiry.
+    """Renew the offer of a table for pooled queries with the same options, and return the new expiry time.
 
-    This raises `ConfigError` or `NodeError` if the table is unknown or no longer meets the offer's terms.
+    The node validates the table again. This raises `ConfigError` or `NodeError` if the table is unknown or no longer
+    meets the offer's terms.
     """
     client = signing.create_operator_client()
     requests = (offer.form for offer in pool_client.list_own_offers(client) if offer.table == item.name)

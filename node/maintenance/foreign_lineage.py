@@ -1,8 +1,8 @@
-"""Implements `comity lineage link`, which links versions in a successor coalition to their earlier lineage.
+"""Implements `comity lineage link`, which carries lineage over from an old coalition to its replacement.
 
-The two coalitions share no keys or votes, so the old coalition's records are not valid in the new one. Each link is a
-signed observation that identifies the version in the old coalition with the same content. Anyone who has a bundle of
-that version and the old roots can verify both.
+The two coalitions share no keys or votes, so the old coalition's records are not valid in the new one. Instead, a
+signed link states that a version in the new coalition has the same content as a version in the old one. To verify the
+link and the old version, an auditor needs the old version's bundle and the old coalition's roots.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ CLAIM: Final = "foreign_lineage"
 def sign_lineage_links(
     signing: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
 ) -> list[SignedRecord]:
-    """Sign a link for each of this organization's versions whose content also exists in the old coalition.
+    """Sign records that link this organization's versions to identical versions in the coalition it used before.
 
     Versions that already have a link are skipped.
 
     Raises:
-        `ConfigError`: if the old node directory belongs to the same coalition or to another organization.
+        `ConfigError`: if the previous node directory (`old`) belongs to the current coalition or to another
+            organization.
         `StoreError`: if either node directory has no store.
     """
     member, current_file, old_file = (
@@ -76,7 +77,10 @@ def _read_records(home: NodeDirectory, kind: str, coalition: bytes, member: str)
 
 
 def _get_content_key(record: SignedRecord) -> tuple[str, str, bytes]:
-    """Return a version's asset, partition, and digest, using its record ID if it isn't bound to a digest."""
+    """Return the `(asset, partition, digest)` key for matching versions that have the same content.
+
+    If a version has no content digest, its record ID takes the digest's place.
+    """
     body = decode_body(record, MaterializationRecord)
     is_bound = body.content.bound_by != "nothing"
     return body.asset, body.partition, body.content.digest if is_bound else record.id

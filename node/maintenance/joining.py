@@ -46,7 +46,10 @@ class UnsignedEpoch:
         return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
     def to_error(self, path: Path, suffix: str = "") -> VerificationError:
-        """Return the error to raise if this unsigned epoch is the only thing in the file that is new to the node."""
+        """Return the error that says that nothing was joined because this epoch lacks signatures.
+
+        Use this if the coalition file being joined contains nothing else that is new to the node.
+        """
         return VerificationError(
             "epoch_unsigned", f"{path}: {self}. Nothing was changed{suffix}. {self.next_steps}"
         )
@@ -58,9 +61,9 @@ class JoinResult:
 
     Attributes:
         file: The coalition file that is now in the node directory.
-        unsigned_epoch: The file's epoch that wasn't joined because it lacks signatures, or `None`.
-        is_sent_to_node: Whether the running node has received the records.
-        problem: Why the running node rejected the records. Empty if it accepted them or no node is running.
+        unsigned_epoch: An epoch in the supplied file that was skipped because it lacks signatures, or `None`.
+        is_sent_to_node: Whether the running node has received the coalition file's records.
+        problem: Why the running node rejected those records. Empty if it accepted them or no node is running.
         is_additional: Whether the coalition was newly added to a node that already has other coalitions.
     """
 
@@ -137,9 +140,9 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
 
 
 def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
-    """Check whether an unavailable coalition's file is invalid and must be replaced.
+    """Check whether a coalition file is invalid and must be replaced, on a node with several coalitions.
 
-    The coalition's store still has the epochs.
+    Replacing the file loses no epochs, because the coalition's store also contains them.
     """
     if not home.has_multiple_coalitions:
         return False
@@ -151,7 +154,10 @@ def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
 
 
 def merge_coalition_files(current_file: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
-    """Return the signed epochs and records of `file`, plus the records that only `current_file` has."""
+    """Merge an incoming coalition file (`file`) with the node's existing one (`current_file`).
+
+    The result has the incoming file's signed epochs and records, plus any records that only the existing file has.
+    """
     invitees = get_new_members(file)
     # The draft is left out, and without it nobody could verify the records that invitees have signed so far. An
     # invitee's commits are kept, because as a former member it may have helped to choose epochs that remain.
@@ -190,8 +196,11 @@ def _find_unsigned_epoch(
 def _send_records_to_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:
     """Send a coalition file's records to the node, if it is running.
 
-    Return whether the node received them, and its reason if it rejected them. Epochs are sent first, because the node
-    evaluates the other records against them. Each epoch follows the ballot's `commit` records that chose it.
+    Epochs are sent first, because the node needs them to verify the other records. If an epoch was adopted by ballot,
+    the members' votes (`commit` records) are sent just before it.
+
+    Returns:
+        Whether the node accepted the records, and its error message if it rejected one.
     """
     commits = file.get_records_by_kind("commit")
     epochs = [r for e in file.epochs for r in (*(c for c in commits if e.id in c.header.subject), e)]

@@ -3,9 +3,9 @@
 A node gets new keys when it is restored from a backup, when its key is lost or stolen, and whenever its organization
 chooses to rotate them (see docs/recovery.md).
 
-`renew_node_keys` can also reissue records that were signed with an organization key that an epoch has since removed. It
-reissues only the records that the user selects, because if that key was stolen, the thief may have signed some of them.
-When records are reissued this way, the node keeps its own key if its certificate is still valid.
+The command has a second use. When an epoch removes an organization key, the records signed with that key become
+invalid, and `renew_node_keys` can sign them again with a current key. The user must select the records, because a thief
+may have signed some of them. In this case, the node keeps its own key if its certificate is still valid.
 """
 
 from __future__ import annotations
@@ -79,17 +79,20 @@ class KeyRenewal:
     """The records that a key renewal signed, and what remains to be done.
 
     Attributes:
-        new_key: Whether the node has a new key. It keeps its key if only records from removed keys were reissued.
-        reissued: The records that replace others, apart from the certificate.
-        void: The records that are no longer valid because their signing key was removed, and that weren't reissued.
+        new_key: Whether the node got a new key. This is false if the renewal only reissued the records of a removed
+            organization key.
+        reissued: The newly signed replacements for older records, not including the node's certificate.
+        void: The records that a removed organization key had signed and that weren't reissued. They are no longer
+            valid.
         revocations: The revocations of the old certificates and of the old keys' credentials.
         running: Whether the node is still running with its old keys.
-        needs_redelegation: The subjects whose credentials were delegated from a replaced credential. Their delegators
-            must sign again.
-        automation: The hex ID of the credential that replaces the one in the settings, or an empty string.
-        is_transport_key_unknown: Whether the other members have no way to learn the new transport key. If so, one of
-            them must join with this node's coalition file.
-        is_disk_reverted: Whether the node's disk was reverted, in which case the renewal counts as a restore.
+        needs_redelegation: The holders of credentials that were delegated from a replaced credential. Whoever delegated
+            to them must do so again.
+        automation: The hex ID of the replacement for the node's default credential, or an empty string.
+        is_transport_key_unknown: Whether the other members have no way to learn the node's new key for network
+            connections. If so, one of them must run `comity coalition join` with this node's coalition file.
+        is_disk_reverted: Whether the node's disk was reverted, in which case the renewal counts as a restore from
+            backup.
     """
 
     new_key: bool
@@ -110,7 +113,8 @@ class ActiveRecords:
 
     Attributes:
         valid: The records that are valid in the latest epoch.
-        void: The records that were signed by a removed organization key and haven't been replaced.
+        void: The records that are invalid because the organization key that signed them was removed from the coalition.
+            Records that already have a replacement are omitted.
     """
 
     valid: list[SignedRecord]
@@ -127,17 +131,18 @@ def renew_node_keys(
 ) -> KeyRenewal:
     """Give a node new keys in all of its coalitions. The old keys keep working until the node restarts.
 
-    If `reissue_ids` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
-    interrupted, this call continues with the keys that it generated.
+    If an earlier call was interrupted, the keys that the earlier call generated are reused.
 
     Args:
-        organization_key: The organization key, if the node directory has neither the key nor its saved address.
+        organization_key: The organization key. Needed only if the node directory has neither the key nor the address of
+            a device that stores it.
         days: How long the new certificate is valid.
-        reissue_ids: The records to reissue, among those signed by a removed organization key. Each entry is an ID
-            prefix or `ALL_RECORDS`.
-        theft: Pass this if the old keys were stolen. The transport key is then replaced too, and the records that
-            certify the old keys are revoked as soon as the node starts. The members learn the new keys from the running
-            node.
+        reissue_ids: Records to sign again because the organization key that signed them was removed. Each entry is an
+            ID prefix or `ALL_RECORDS`. If this is given and the node's certificate is still valid, the node keeps its
+            keys.
+        theft: Pass this if the old keys were stolen. The key for network connections is then replaced too, and the
+            records that certify the old keys are revoked as soon as the node starts. The node must be running, so that
+            it can send the new keys to the members.
 
     Raises:
         `ConfigError`: if the node belongs to no coalition, the organization key is unavailable, or an entry in
@@ -253,9 +258,12 @@ def _sign_renewal_records(
     active: ActiveRecords,
     theft: KeyTheft | None,
 ) -> _RenewalRecords:
-    """Sign the records that one coalition needs when a node switches from its old card to its new card.
+    """Sign the records that one coalition needs when a node switches to new keys.
 
-    `cards` is the pair of old and new cards. All records in `active.void` are reissued.
+    Args:
+        cards: The node's old and new cards, which list its public keys.
+        active: The organization's unexpired records. Those in `active.void`, whose signing key was removed, are all
+            signed again.
     """
     card, new_card = cards
     # Whoever stole the newest key may also have the earlier keys, which weren't revoked when they were replaced. An
@@ -368,9 +376,10 @@ def _get_staged_key_path(home: NodeDirectory, name: str, theft: KeyTheft | None)
 
 
 def _update_retained_ballot_keys(home: NodeDirectory, theft: KeyTheft | None) -> None:
-    """Retain the node's old key for voting in ballots or, after a theft, delete all retained keys.
+    """Keep a copy of the node's old key, so that the node can still vote on configuration changes (ballots).
 
-    The latest epoch, or a draft of the next epoch, may still list the old key for ballots.
+    The latest epoch, or a draft of the next one, may still list the old key for that purpose. If the keys were stolen,
+    all such copies are deleted instead.
     """
     if theft is not None:
         for ballot_key_path in home.list_ballot_key_paths():
@@ -402,9 +411,10 @@ def _install_staged_keys(home: NodeDirectory, names: Sequence[str], theft: KeyTh
 
 
 def _classify_active_records(signing: SigningContext, member: str) -> ActiveRecords:
-    """Split an organization's unexpired, unrevoked records into those that are valid and those that are void.
+    """Split an organization's unexpired, unrevoked records by whether their signing key is still accepted.
 
-    A record is valid if it was signed under a delegated authority or by one of the organization's current keys.
+    A record is valid if it was signed under a credential or certificate, or with one of the organization's current
+    keys. It is void if it was signed with an organization key that has since been removed.
     """
     file, directory = signing.read_coalition_file(), KeyDirectory()
     for epoch in file.epochs:
@@ -463,7 +473,7 @@ def _filter_active_records(records: Sequence[SignedRecord], revoked: Container[b
 
 
 def _select_by_id_prefix(void: Sequence[SignedRecord], reissue_ids: Sequence[str]) -> list[SignedRecord]:
-    """Return the void records that the user selected by ID prefix."""
+    """Return the records that the user selected by ID prefix, out of those signed by a removed organization key."""
     if ALL_RECORDS in reissue_ids:
         return list(void)
     selected: list[SignedRecord] = []
@@ -479,7 +489,7 @@ def _select_by_id_prefix(void: Sequence[SignedRecord], reissue_ids: Sequence[str
 
 
 def has_dropped_key(home: NodeDirectory) -> bool:
-    """Check whether the organization key in the node directory was once valid but is now in no coalition."""
+    """Check whether the organization key in the node directory was once valid, but no coalition lists it anymore."""
     path = home.get_key_path(ORGANIZATION_KEY)
     with suppress(ConfigError):
         key, member = load_public_key(get_public_key_path(path)), read_card(home.card).member
@@ -514,7 +524,8 @@ def reissue_record(
 ) -> SignedRecord:
     """Sign a copy of a record with the organization's current key.
 
-    A credential that was issued to one of `old_keys` is reissued to `new_key`.
+    If the record is a credential for one of the node's replaced keys (`old_keys`), the copy is issued to the node's new
+    key (`new_key`) instead.
     """
     body = decode_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT}
@@ -584,6 +595,6 @@ def _publish_through_node(signing: SigningContext, records: Sequence[SignedRecor
 def _find_delegated_subjects(
     active: Sequence[SignedRecord], replaced_ids: Container[bytes | None]
 ) -> tuple[str, ...]:
-    """Return the subjects of the credentials that were delegated from a replaced credential."""
+    """Return the holders of the credentials that were delegated from a replaced credential."""
     delegated = [record for record in active if record.header.authority in replaced_ids]
     return tuple(sorted({body.subject for r in delegated if isinstance(body := decode_body(r), Credential)}))

@@ -26,8 +26,8 @@ class KeyReplacement:
     Attributes:
         revoked: Each revoked credential, paired with its revocation.
         issued: The replacement credentials that were issued to the new key.
-        to_delegate: The subjects that had delegated their authority to the lost key. Only they can delegate it again,
-            using their own keys.
+        to_delegate: The credential holders who had delegated their authority to the lost key. Only they can delegate it
+            to the new key, because that requires their own signatures.
     """
 
     revoked: tuple[tuple[SignedRecord, SignedRecord], ...]

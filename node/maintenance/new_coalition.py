@@ -35,12 +35,12 @@ class CoalitionOptions:
     """The rules of a new coalition, and what its members allow from the start.
 
     Attributes:
-        classes: The authority classes granted to each member's automation.
-        realms: The environments in which that automation may run.
-        consents: Whether each member consents in advance to every use that the rules allow. If not, its consent is
-            requested each time, even after partners have joined.
-        owner_rules: A Cedar file with each member's rules for the use of its data, which apply in addition to its
-            consent.
+        classes: The authority classes (roles) in each member's credential for automated jobs.
+        realms: The environments in which those jobs may run.
+        consents: Whether each member consents in advance to every use of its data that the rules allow. If not, the
+            member is asked for consent each time. This remains so after partners have joined.
+        owner_rules: A Cedar file of rules that each member sets for the use of its own data. A use needs to satisfy
+            these rules as well as have the member's consent.
         days: How long certificates, credentials, and consents are valid.
     """
 
@@ -59,10 +59,13 @@ def create_coalition(
     homes: Sequence[tuple[NodeDirectory, NodeDirectoryOptions]],
     passphrase: PassphraseCallback | None = None,
 ) -> tuple[CoalitionFile, list[str]]:
-    """Create the node directories and a coalition of their organizations.
+    """Create several node directories, and a coalition whose members are the nodes' organizations.
 
-    Return the coalition file and a list of notices for the user. Each node gets an automation credential and its
-    member's consent. Both are in the coalition file, so the node has them from its first start.
+    Each node gets a credential for automated jobs, and a record of its organization's advance consent to uses of its
+    data. Both are in the coalition file, so the node has them from its first start.
+
+    Returns:
+        The coalition file, and a list of notices for the user.
 
     Raises:
         `ConfigError`: if a directory already contains a node, a value is invalid, or a file can't be written.

@@ -39,11 +39,12 @@ class NodeDirectoryOptions:
     """The options for creating a node directory.
 
     Attributes:
+        member: The organization's domain name.
         node: The node's name within the organization, such as `n1`, or its full SPIFFE ID.
         listen: The listen address, or an empty string for a node that opens no port.
-        addresses: The values of `--address`. If empty, the card lists `listen`, provided that it has a specific host
-            and port.
-        namespaces: The organization's domains other than `member`.
+        addresses: The addresses to list on the node's card (`--address`). If empty, the card lists the listen address,
+            provided that this address has a specific host and port.
+        namespaces: Any additional domains that the organization owns.
         organization_key: A key file outside the node directory, or a signing device.
         encrypt: Whether to encrypt a newly generated organization key.
         audit_mode: Whether all assets start in audit mode.
@@ -142,9 +143,10 @@ def create_node_directory(
 
 
 def _derive_card_addresses(listen: str, notes: list[str]) -> tuple[str, ...]:
-    """Return the listen address as the card's only address, if it has a fixed port and a specific host.
+    """Return the addresses to list on a node's card, based on the address that the node listens on.
 
-    Otherwise, return no addresses and append the reason to `notes`.
+    The listen address is used if it has a fixed port and a specific host. Otherwise, the result is empty, and an
+    explanation for the user is appended to the list `notes`.
     """
     _, kind, host, _, port = listen.split("/")
     if port == "0":

@@ -1,7 +1,7 @@
-"""Maintains the `proposals` directory, which has a coalition file for each proposal for the next epoch.
+"""Maintains the `proposals` directory, where each proposed next epoch is saved as a coalition file.
 
 A running node writes these files so that people can review a proposal and sign it with `comity coalition sign`. The
-node picks up the signatures from the files, and reloads the drafts when it starts.
+node picks up the signatures from the files, and reloads the proposals when it starts.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ def get_proposal_path(home: NodeDirectory, draft: bytes) -> Path:
 
 
 def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
-    """Return a coalition file for each proposed successor to the last epoch in `file`, keyed by draft ID.
+    """Build a coalition file for each proposed next epoch, keyed by the proposal's record ID.
 
-    This runs on the worker thread.
+    Only proposals that follow the last epoch of the node's current coalition file (`file`) are included. This runs on
+    the worker thread.
     """
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.epoch_chooser.drafts if draft.verified.body.previous == newest)
@@ -82,9 +83,10 @@ def _build_invitee_node_entries(records: tuple[SignedRecord, ...], member: str) 
 
 
 def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
-    """Write a file for each current proposal, and delete all other proposal files.
+    """Write a file for each currently proposed next epoch, and delete all other proposal files.
 
-    Return the drafts that gained signatures in their files.
+    Returns:
+        The proposed epochs whose saved files have signatures that the node didn't know about yet.
 
     Raises:
         `ConfigError`: if a file can't be written.

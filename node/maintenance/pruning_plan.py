@@ -1,19 +1,21 @@
 """Implements `comity node prune`, which removes records of past decisions that a node no longer needs.
 
-The following records are retained:
+Only records older than a cutoff date are removed. The following are retained regardless of age:
 
-- Everything that a current version, its predecessor, or a record newer than the cutoff depends on, and every record
-  about these.
-- All governance records: authority, policies, and every record that counts against another, such as a revocation.
+- Everything that current versions, their predecessors, or records newer than the cutoff depend on. Records that refer
+  to any of these are retained too.
+- Credentials, policies, and other governance records, including revocations and similar objections to other records.
 - Every materialization record, because each version number may be used only once.
-- Statements about code that have not expired.
-- Every record of a copy that a partner received, and a partition's newest versions if their copies await approval.
-- Revoked vouchers, because a report can't show their revocation without them.
-- Every record that someone viewed the rows of a result.
-- Every record of a control change, such as audit mode, and the ID of each record in the log.
-- Launch tickets, and the intents under any ticket that can still be used.
+- Code reviews and authorship records that have not expired.
+- Every record of a copy that a partner received.
+- A partition's newest versions, if they are awaiting approval to be copied to a partner.
+- Revoked vouchers, because an audit report needs a voucher to show that it was revoked.
+- Every record showing that someone viewed the rows of an output.
+- Every record of a change to how policies are enforced, such as starting audit mode.
+- The ID of each record in the log.
+- Launch tickets, and the intents submitted under any ticket that can still be used.
 
-Permits, vote requests, and votes are valid for at most an hour, so an old one can never be reused.
+Removing old permits, vote requests, and votes can't let anyone reuse them, because they are valid for at most an hour.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class PruningPlan:
         retained_intents: The number of old intents that are retained.
         versions: For each asset, the number of old versions that are retained because they are current or are ancestors
             of newer versions.
-        controls: The records whose subject marks them as a control change, such as audit mode.
+        controls: The records of changes to how policies are enforced, such as starting audit mode.
     """
 
     before: int = 0
@@ -135,7 +137,8 @@ def execute_pruning_plan(
     """Remove the records in a pruning plan, and return whether their disk space was reclaimed.
 
     Args:
-        sign: A callback that durably writes the `pruned` record with the given parameters.
+        sign: A callback that signs and durably stores a record saying that pruning took place. It receives details such
+            as the cutoff and the number of records, and is called before anything is removed.
     """
     if plan.rows:
         count, end = store.count_leaves_for_rows(plan.rows)
@@ -188,11 +191,11 @@ def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPrunePr
 
 
 def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:
-    """Yield the IDs of a partition's versions to retain, newest first.
+    """Yield the IDs of the versions of a partition that pruning must retain, newest first.
 
-    Stop after `VALID_VERSIONS_RETAINED` versions that weren't rolled back or quarantined. If any of them has waited
-    for approval, go back at least `ROLLBACK_DEPTH_MAX` versions, because those versions may still be waiting or may
-    include the last approved version.
+    This normally stops after `VALID_VERSIONS_RETAINED` versions, not counting rolled-back or quarantined ones. If any
+    yielded version has had to wait for export approval, it goes back at least `ROLLBACK_DEPTH_MAX` versions. Older
+    versions may then still be waiting, or may include the last approved version.
     """
     valid_count, version, seen, has_results = 0, newest, 0, False
     while version and (valid_count < VALID_VERSIONS_RETAINED or (has_results and seen <= ROLLBACK_DEPTH_MAX)):
@@ -223,7 +226,11 @@ def _has_usable_launch_ticket(store: StorePruner, intent: SignedRecord, now: int
 
 
 def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
-    """Check whether an observation is about copies of a version, or is an unexpired statement about code."""
+    """Check whether pruning must retain a record of the general-purpose kind `observation`.
+
+    The record is retained if it says that a version was copied to a partner, declined for a partner, or viewed by
+    someone. It is also retained if it is an unexpired code review or authorship record.
+    """
     record = try_decode_record(observation, Observation)
     return record is not None and (
         record.body.claim in (RELEASED_TO, COPY_DECLINED, PREVIEW_CLAIM)

@@ -79,14 +79,17 @@ class AffectedCredential:
 
 @dataclass(frozen=True, slots=True)
 class RestoreReport:
-    """What an operator needs to review after a restore.
+    """What an operator needs to review after a node is restored from a backup.
+
+    Some items are on hold, which means that they can't be used until the operator confirms the restore.
 
     Attributes:
         lists: The filter lists that are on hold.
         credentials: The credentials that are on hold.
-        taken_back: The credentials that only this node treats as revoked or suspended.
+        taken_back: The credentials that only this node treats as revoked or suspended, because the signed record of
+            that was lost.
         undone: Messages describing the changes that may have been lost.
-        shares: The shares that are on hold.
+        shares: The shares with partners that are on hold.
     """
 
     lists: list[str] = field(default_factory=list[str])
@@ -187,7 +190,10 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
 
 
 def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
-    """Load a coalition's rules, and this organization's credentials with their revocations and suspensions."""
+    """Load a coalition's rules and this organization's credentials into an in-memory record set.
+
+    Any revocations and suspensions of those credentials are loaded too.
+    """
     file, record_set = membership.file, RecordSet(ENGINES, validates=False)
     for epoch in file.epochs:
         record_set.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
@@ -213,7 +219,11 @@ def _get_credential_state_after_restore(
     record_set: RecordSet,
     record: VerifiedRecord[Credential],
 ) -> Literal["", "waits", "revoked", "suspended"]:
-    """Return how a restore affects a credential: `waits`, `revoked`, `suspended`, or an empty string if not at all."""
+    """Return a credential's status after a restore from backup, or an empty string if it is unaffected.
+
+    The status `waits` means that the credential is unusable until the operator confirms the restore. The other statuses
+    are `revoked` and `suspended`.
+    """
     links, at, last = get_credential_chain(record.id, record_set), now(), find_unconfirmed_restore(restores)
     against = [
         adverse.body
@@ -262,9 +272,9 @@ def _find_lists_on_hold(
 
 
 def format_revocation_command(home: NodeDirectory, affected: AffectedCredential) -> str:
-    """Return the command that reissues a credential's lost revocation or suspension.
+    """Return the command that revokes or suspends a credential again, after a restore lost the original record.
 
-    The record must be signed again so that partners and audit reports have it.
+    The record must be signed again so that partners receive it and audit reports include it.
     """
     if affected.state == "suspended":
         return f"comity agent suspend {quote_for_shell(affected.subject)} --home {home.quoted_path}"

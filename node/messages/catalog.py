@@ -36,20 +36,23 @@ SUGGESTIONS_MAX: Final = 3
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CatalogEntry:
-    """The messages and documentation for one reason code in one family, such as causes or needs.
+    """The messages and documentation for one reason code.
 
     Attributes:
-        effect: How a cause changes the outcome. Empty for other families.
-        retryable: Whether the same step or request may succeed later without changes. `None` if the code blocks
-            neither.
-        sentence: A template for what happened, with parameters in braces. It is a fragment that follows "because" or
-            "needs".
+        family: The category of the code. For example, a `cause` explains a decision, and a `need` says what a deferred
+            step is waiting for.
+        effect: For a cause, how it changes the step's outcome. Otherwise empty.
+        retryable: Whether the blocked step or request may succeed later without changes. `None` if the code blocks
+            nothing.
+        sentence: A message template with parameters in braces. It is a fragment that is printed after the word
+            "because" or "needs".
         meaning: What happened and why.
         who: Who can fix the problem.
-        how: How to fix the problem. The accompanying `commands` have uppercase placeholders.
+        how: How to fix the problem.
+        commands: Commands that help with the fix, with uppercase placeholders.
         deed: For a need, a one-line template that says how to meet it, with parameters in braces.
-        related: Related codes from any family.
-        example: Example parameters for a cause or need with this code.
+        related: Related codes from any category.
+        example: Example values for the template's parameters.
         optional: The parameters that aren't always present.
     """
 
@@ -70,7 +73,11 @@ class CatalogEntry:
 
 @cache
 def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
-    """Return the catalog entries by code. A code has one entry for each of its families, in `FAMILIES` order."""
+    """Load the documentation of all reason codes from `causes.json`, keyed by code.
+
+    The same code can appear in several categories, such as `cause` and `obligation`. It then has one entry per
+    category, in the order given by `FAMILIES`.
+    """
     raw_entries = json.loads(Path(__file__).with_name("causes.json").read_bytes())
     entries = [CatalogEntry(**fields) for fields in raw_entries]
     order = list(FAMILIES)
@@ -81,9 +88,10 @@ def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
 
 
 def find_catalog_entry(code: str, *families: Family) -> CatalogEntry | None:
-    """Return a code's catalog entry from the first of `families` that has one.
+    """Look up the messages and documentation for a reason code.
 
-    Return `None` if there is no entry, as for a code that is defined by a policy.
+    `families` lists the categories of code to search, in order, such as `cause` or `obligation`. Return `None` if there
+    is no entry, for example because a policy defines the code.
     """
     entries = {entry.family: entry for entry in load_catalog().get(code, ())}
     return next((entries[family] for family in families or FAMILIES if family in entries), None)

@@ -1,6 +1,8 @@
-"""Converts causes, needs, and obligations between their signed record format and the local API's format.
+"""Converts reason codes between their signed record format and the local API's format.
 
-The conversion adds a message, from the policy if it has one, and validates codes that come from clients.
+This covers causes, obligations, and needs (the requirements that a deferred step is waiting for). Converting to the API
+format adds a readable message, using the policy's own wording if there is any. Converting from the API format validates
+the code that the client sent.
 """
 
 from __future__ import annotations
@@ -44,9 +46,10 @@ def convert_need_to_reason(need: Need) -> CodedReason:
 
 
 def convert_cause_to_reason(cause: Cause, rule_messages: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
-    """Convert a cause from a record into an API reason with a message.
+    """Convert a cause from a signed record to the API's format, which adds a readable message.
 
-    `rule_messages` contains the policy's messages, keyed by rule ID. They take precedence over those in `causes.json`.
+    `rule_messages` contains the policy's own messages, keyed by rule ID. They take precedence over the default messages
+    in `causes.json`.
     """
     parameters = dict(cause.parameters)
     message = "" if cause.code == ROWS_BY_MISSING else rule_messages.get(cause.rule, "")
@@ -80,10 +83,10 @@ def require_valid_code(label: str, text: str) -> None:
 
 
 def convert_reason_to_cause(reason: CodedReason) -> Cause:
-    """Convert a reason that a client submitted into a cause for a record, keeping at most eight parameters.
+    """Convert a reason code that an API client submitted into a cause that can be stored in a signed record.
 
-    A parameter may be a column name that contains line breaks or is too long for a cause, in which case it is
-    truncated.
+    At most eight parameters are kept. String values are escaped and truncated, because a value such as a column name
+    may contain line breaks or be too long for a record.
 
     Raises:
         `RequestRefusedError`: `form_invalid`.

@@ -83,11 +83,14 @@ def explain_missing_transfer_consent(version: MaterializationRecord, member: str
 def explain_exclusion(
     asset: str, member: str, owner: str, source: str, coalition: str, *, is_member: bool
 ) -> CodedReason:
-    """Explain that an owner's recipient list blocks a copy.
+    """Explain that a partner can't receive a copy because a data owner has limited who may receive its data.
 
     Args:
-        source: The owner's restricted asset, or an empty string if this node has lost the owner's lists.
-        is_member: Whether `member` belongs to the owner's coalition. If not, only `--to '*'` can cover it.
+        member: The partner that was denied the copy.
+        source: The upstream asset whose recipients the owner limited. Empty if this node has lost the owner's recipient
+            lists.
+        is_member: Whether the partner belongs to the owner's coalition. If not, the suggested approval command uses
+            `--to '*'`, because the owner can't name the partner.
     """
     recipient = quote_for_shell(member if is_member else ALL_MEMBERS)
     command = (
@@ -104,7 +107,10 @@ def explain_exclusion(
 
 
 def explain_no_common_coalition(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
-    """Explain that a copy is blocked because its sidecar would reveal a coalition's records to a nonmember."""
+    """Explain that a partner can't receive a copy because it isn't in a coalition that recorded the version.
+
+    Every copy comes with the version's signed records, which must not be revealed to nonmembers.
+    """
     recipient_text = "your partners" if member == ALL_MEMBERS else member
     message = (
         f"this version of {asset} is not recorded in any coalition that includes {recipient_text}."

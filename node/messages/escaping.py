@@ -50,9 +50,9 @@ def is_visible(text: str) -> bool:
 
 
 def escape_inline(text: str) -> str:
-    """Escape untrusted text for use within a line, covering invisible characters and runs of spaces.
+    """Escape invisible characters and repeated spaces in untrusted text that is shown within a line.
 
-    Runs of spaces are escaped because the text could otherwise pad out the rest of the line.
+    Repeated spaces are escaped because they could push the rest of the text onto what looks like a new line.
     """
     return _SPACES.sub(lambda match: r"\x20" * len(match.group()), escape_invisible(text))
 

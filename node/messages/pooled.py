@@ -1,4 +1,7 @@
-"""Message text for pooled queries: names for site responses, results, and extracts, and advice on rerunning."""
+"""Message text for pooled queries.
+
+This includes the display names of site responses, results, and extracts, as well as advice on rerunning a query.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Formats the messages for causes, needs, and obligations, and describes intent statuses and invalid records.
+"""Formats readable messages for reason codes, intent statuses, and invalid records.
 
-Programs read a reason's code and parameters, and never parse these messages. The templates are in `causes.json`. A code
-that is defined by a policy has no template and is shown as is.
+Reason codes include causes, obligations, and needs (the requirements that a deferred step is waiting for). The message
+templates are in `causes.json`. A code that is defined by a policy has no template and is shown as is.
+
+The messages are only for people. Programs read the code and its parameters instead.
 """
 
 from __future__ import annotations
@@ -55,9 +57,10 @@ _REVIEWER_TEMPLATES: Final = (" from {member}", " with the {class} authority cla
 
 
 def format_cause(code: str, parameters: Parameters) -> str:
-    """Return the message for a cause, or an empty string if it has no template or lacks a required parameter.
+    """Return the readable message for a cause code, by filling in the code's template.
 
-    If the template doesn't mention the asset, the affected version and check are appended in parentheses.
+    Return an empty string if the code has no template or a required parameter is missing. If the template doesn't
+    mention the asset, any asset, version, and asset check in the parameters are appended in parentheses.
     """
     entry = find_catalog_entry(code, "cause", "node")
     message = _fill_template(entry.sentence, parameters) if entry else ""
@@ -68,7 +71,7 @@ def format_cause(code: str, parameters: Parameters) -> str:
 
 
 def _format_version_and_check(parameters: Parameters) -> str:
-    """Format the asset, partition, generation, and check that appear in a cause's parameters."""
+    """Format the asset, partition, version number, and check name that appear in a cause's parameters."""
     escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
     asset_partition = escaped.get("asset", "") + (
         f"@{escaped['partition']}" if escaped.get("partition") else ""
@@ -122,8 +125,8 @@ def restore_column_names(parameters: Parameters) -> dict[str, int | str]:
 def format_remedy(need: CodedReason, intent: str) -> str:
     """Return one line that says how to unblock a deferred step, or an empty string if there is no general fix.
 
-    The need's parameters were written by a voting member, and users copy the commands, so each parameter is
-    shell-quoted.
+    `need` is the requirement that the step is waiting for. Its parameters are shell-quoted, because they come from a
+    voting member and users will paste the suggested command into a shell.
     """
     entry = find_catalog_entry(need.code, "need")
     remedy = (
@@ -141,7 +144,11 @@ UNAPPROVED_CODE_REMEDY: Final = (
 
 
 def describe_reason(reason: CodedReason) -> str:
-    """Describe a cause, need, or obligation for users: its message and rule, or else its code and parameters."""
+    """Describe a coded reason, such as a cause or an obligation, for users.
+
+    The description is the reason's message and the rule behind it. If there is no message, it is the code and its
+    parameters.
+    """
     return f"{reason.message} [{reason.rule}]" if reason.message and reason.rule else reason.describe()
 
 
@@ -165,7 +172,10 @@ def describe_cause_with_columns(cause: CodedReason) -> str:
 
 
 def format_example_lines(entry: CatalogEntry) -> tuple[str, ...]:
-    """Return example lines that show how commands print a cause or need, or nothing for other kinds of code."""
+    """Return example lines that show how the CLI prints a reason code.
+
+    Only causes and needs (what a deferred step is waiting for) have examples. For other codes, the result is empty.
+    """
     parameters = dict(entry.example)
     if entry.family == "cause":
         reason = CodedReason(entry.code, parameters, message=format_cause(entry.code, parameters))

@@ -1,7 +1,7 @@
-"""Fills in placeholders, such as ASSET and INTENT, in the commands suggested for a cause or need.
+"""Fills in placeholders, such as ASSET and INTENT, in the commands suggested for fixing a blocked step.
 
-The resulting commands are ready to run, except that values that only the user knows (a key, a file, or a credential)
-remain uppercase placeholders.
+The resulting commands are ready to run, with one exception. Values that only the user knows, such as a key, a file, or
+a credential, remain uppercase placeholders.
 """
 
 from __future__ import annotations
@@ -22,11 +22,15 @@ _OUTPUT_ASSET_OPTION: Final = "--asset"
 def fill_command_placeholders(
     commands: Iterable[str], parameters: Mapping[str, Any], intent_view: Mapping[str, Any] | None = None
 ) -> list[str]:
-    """Fill in the placeholders of suggested commands, dropping duplicates and commands with unknown values.
+    """Fill in the placeholders, such as ASSET, in a list of suggested commands.
+
+    Duplicate commands are dropped. So is any command with a placeholder that the node should supply but has no value
+    for.
 
     Args:
-        commands: Commands with uppercase placeholders, as in the catalog of reason codes.
-        intent_view: The API view of the intent that has the cause or need, or `None` if there is no intent.
+        commands: Commands with uppercase placeholders, as in `causes.json`.
+        intent_view: The API's description of the intent that the suggestions are about, or `None` if there is no
+            intent.
     """
     placeholder_values = _collect_placeholder_values(parameters, intent_view or {})
     filled = (_substitute_placeholders(command.split(" "), placeholder_values) for command in commands)
@@ -36,7 +40,10 @@ def fill_command_placeholders(
 def _collect_placeholder_values(
     parameters: Mapping[str, Any], intent_view: Mapping[str, Any]
 ) -> dict[str, str]:
-    """Return the shell-quoted value of each known placeholder. The entry for `--asset` is the output asset."""
+    """Return the shell-quoted values for the placeholders in suggested commands, such as ASSET and INTENT.
+
+    The result also has the key `--asset`. Its value, the step's output asset, is used for the argument of that option.
+    """
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
     outputs = [str(output["asset"]) for output in intent_view.get("assets", ())]
     values = {

@@ -171,9 +171,10 @@ class ExternalWitness:
 
 @dataclass(frozen=True, slots=True)
 class _ExampleValue:
-    """An example value that a generated `node.toml` shows in a comment while a setting has its default.
+    """An example value for a setting, shown as a commented-out line in a generated `node.toml`.
 
-    Because the key is commented out, earlier releases that don't recognize it can still read the file.
+    The example appears only while the setting has its default value. Because the line is commented out, earlier
+    releases that don't recognize the setting can still read the file.
     """
 
     value: str | int | tuple[str | ExternalWitness, ...]

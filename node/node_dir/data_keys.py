@@ -1,4 +1,7 @@
-"""Derives pseudonym and index keys from the node's data secret, and reads keys shared with `comity key share`."""
+"""Derives keys for pseudonymizing values and for hashing person IDs from a secret in the node directory.
+
+The module also reads the pseudonymization keys that partners exchange with `comity key share`.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,10 @@ def ensure_data_secret(home: NodeDirectory) -> None:
 
 
 def derive_data_key(home: NodeDirectory, usage: str) -> bytes:
-    """Derive a key for one specific use from the node's data secret.
+    """Derive a key for one specific use from the node's data secret, a random secret in the node directory.
 
-    `usage` is either the salt of an index, or `pseudonym` followed by a purpose.
+    `usage` is a string that identifies the use. Examples are the salt of an index of person IDs, or the word
+    `pseudonym` followed by a purpose.
 
     Raises:
         `ConfigError`: if the secret is missing or corrupted.
@@ -76,11 +80,11 @@ def load_shared_key(
 ) -> bytes | None:
     """Load the pseudonymization key that this node shares with partners for a purpose, or return `None`.
 
-    A key that is not scoped to a coalition is used as the fallback if no scoped key applies.
+    A key is saved either for a specific coalition or for general use. The general key is the fallback.
 
     Args:
-        coalitions: The IDs of a coalition and of the coalitions that it replaced. If omitted, a scoped key is used only
-            if the purpose has exactly one.
+        coalitions: The IDs of the coalitions whose keys to try: the current coalition and any that it replaced. If
+            omitted, a coalition-specific key is used only if it is the only one for the purpose.
 
     Raises:
         `ConfigError`: if the key file is corrupted.

@@ -222,9 +222,9 @@ def is_public_key_file(path: Path) -> bool:
 
 
 def derive_salt_key(seed: bytes) -> bytes:
-    """Derive the secret that generates a signer's record salts from the seed of its private key.
+    """Derive, from a private key's seed, the secret used to generate salts for the records that the key signs.
 
-    The derivation is one-way, so neither the private key nor other salts can be recovered. Because it is deterministic,
+    The derivation is one-way, so a salt reveals neither the private key nor other salts. It is also deterministic, so
     the secret needs no file of its own, and signing the same content again produces the same record.
     """
     return hmac.digest(seed, _SALT_KEY_DOMAIN, "sha256")

@@ -192,7 +192,7 @@ class NodeDirectory:
         return self.keys / f"{name}.pem"
 
     def list_ballot_key_paths(self) -> list[Path]:
-        """Return the paths of the node's previous private keys, which an epoch may still specify for ballots."""
+        """Return the paths of the node's old private keys, which it may still need to vote on configuration changes."""
         return sorted(self.keys.glob(f"{BALLOT_KEY}*.pem"))
 
     def get_token_path(self, role: str) -> Path:
@@ -215,7 +215,7 @@ class NodeDirectory:
         return self.workers / f"{name}.json"
 
     def get_subject_index_path(self, digest: bytes) -> Path:
-        """Return the path of an index of the people that a version contains decisions about, given its digest."""
+        """Return the path of the file that indexes the person IDs in a version, given that file's digest."""
         return self.path / "subjects" / f"{digest.hex()}.index"
 
     def create(self) -> None:
@@ -234,9 +234,9 @@ class NodeDirectory:
         self.require_private()
 
     def create_subdirectories(self) -> None:
-        """Create the node directory's subdirectories, and hide them from Git in case they are inside a repository.
+        """Create the node directory's subdirectories, and add `.gitignore` files to hide them from Git.
 
-        If the node directory also contains other files, such as a project, Git still sees those files.
+        If the node directory already contains other files, such as a project, only the subdirectories are ignored.
         """
         is_unused, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
         for folder in folders:

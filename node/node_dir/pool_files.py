@@ -1,6 +1,10 @@
 """Stores the files for pooled queries in the node directory.
 
-These are the table details behind each offer, the statistics of each version, and the history of earlier responses.
+There are three kinds of file:
+
+- The location and options of each table that this site offers.
+- The aggregates in each site response or pooled result.
+- The history of the responses that this site has sent.
 """
 
 from __future__ import annotations
@@ -22,9 +26,10 @@ T = TypeVar("T")
 
 
 class StoredStatistics(msgspec.Struct, frozen=True):
-    """The statistics stored on disk for one version of a pooled query's output.
+    """The aggregates stored on disk for one version of a site's response or of a pooled query's result.
 
-    For a site response, `stamp` identifies the data from which the statistics were computed.
+    For a site's response, `stamp` is a hash that identifies the state of the table that the aggregates were computed
+    from.
     """
 
     file: AggregatesFile
@@ -59,10 +64,10 @@ def list_statistics_files(home: NodeDirectory) -> dict[bytes, Path]:
 
 
 def prepare_response_history_path(home: NodeDirectory, memory: bytes, restored_at: int) -> Path:
-    """Return the path of a file with the history of earlier pooled-query responses, creating its directory if needed.
+    """Return the path of the history file for a site's pooled query responses, creating its directory if needed.
 
-    The file name includes the time of the last restore, so that the stale history on a disk that was reverted to an
-    earlier state is never used.
+    The file name includes the time of the node's last restore. After a restore or a disk revert, the name therefore
+    changes, and the outdated history is never used.
     """
     _make_folder(home.pooling)
     return home.pooling.absolute() / f"{memory.hex()}-{restored_at}.memory"

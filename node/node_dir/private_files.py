@@ -146,9 +146,9 @@ def sync_folder(folder: Path) -> None:
 
 
 def _change_owner(descriptor: int, target_stat: os.stat_result) -> None:
-    """Change a file's owner and group to those in `target_stat`, but only if they differ.
+    """Change a file's owner and group to match the `stat` result `target_stat`, unless they already match.
 
-    The call is skipped when possible because the systemd unit forbids it, even for root.
+    `fchown` is avoided when possible because the node's systemd unit forbids it, even for root.
     """
     current_stat = os.fstat(descriptor)
     if (current_stat.st_uid, current_stat.st_gid) != (target_stat.st_uid, target_stat.st_gid):

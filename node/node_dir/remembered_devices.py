@@ -1,10 +1,10 @@
-"""Stores the addresses of organization keys for `comity key show --remember`, and has the user confirm them.
+"""Saves the addresses of external organization keys for `comity key show --remember`.
 
-It also stores the secret from which the salts for these keys are derived.
+An address, such as `pkcs11:...` or `command:...`, specifies code that runs with the operator's privileges. Because the
+node can write to its own directory, a saved address can't be trusted. It is used only after the user has confirmed it,
+and the confirmation is stored outside the node directory. Backups contain no key addresses.
 
-A key address specifies code that runs as the operator, and a node can write to its own directory. An address is
-therefore used only after the user has confirmed it, and the confirmation is recorded in a file outside the node
-directory. Backups contain no key addresses.
+The module also stores the secret used to generate salts for the records that these keys sign.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDe
 
 
 def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
-    """Save a key address that the user provided, and mark it as confirmed.
+    """Save the `pkcs11:` or `command:` address of a key that the user provided, and mark it as confirmed.
 
-    During a restore, `place` is the location to which the node directory will be moved.
+    During a restore, the node directory is in a temporary location. Pass its final location as `place`.
     """
     entry = RememberedDevice(device.public_key, device.address, str(device.folder))
     entries = load_remembered_devices(home) | {entry.key: entry}
@@ -127,9 +127,10 @@ def _get_confirmation_path(home: NodeDirectory, entry: RememberedDevice) -> Path
 
 
 def load_or_create_salt_secret(home: NodeDirectory) -> bytes:
-    """Return the secret used to derive salts for records that a signing device signs, creating it if necessary.
+    """Return the secret used to generate record salts when the signing key is on an external device.
 
-    Replacing a lost secret is safe because each record contains its own salt.
+    The secret is created if it doesn't exist. Replacing a lost secret is safe, because each signed record contains its
+    own salt.
     """
     with suppress(ConfigError):
         if len(secret := read_file(home.salt_secret, SALT_SECRET_BYTES)[0]) == SALT_SECRET_BYTES:

@@ -29,8 +29,8 @@ _RESTORES_SCHEMA: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_l
 def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
     """Return all restores from backup that led to this node directory, oldest first.
 
-    A corrupted history file is treated as one unconfirmed restore, at the time of the corruption, from a backup of
-    unknown age.
+    If the history file is corrupted, the result is a single restore that the operator hasn't confirmed yet. That
+    restore is dated at the time of the corruption, and its backup's age is unknown.
     """
     path = home.path / RESTORES_FILE
     try:
@@ -71,9 +71,10 @@ def format_renew_command(home: NodeDirectory) -> str:
 
 
 def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
-    """Make a coalition's restore state read from the node's `restored.json`, if that file exists.
+    """Let a coalition see the node's past restores from backup, which are listed in `restored.json`.
 
-    The file is always created together with a new node key, so a node that starts without the file never needs it.
+    Nothing is done if the file doesn't exist. It can't become relevant while the node runs, because it is only ever
+    created together with a new node key.
     """
     if read_restores(home):
         restored.read_restores, restored.confirm_command = (
@@ -83,9 +84,9 @@ def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
 
 
 def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
-    """Return a message for each restore since the time `since`, describing the changes that it may have undone.
+    """Return a message for each relevant restore from backup, describing the changes that it may have undone.
 
-    An earlier restore is also included, unless the operator had confirmed it before `since`.
+    A restore is omitted only if the operator had confirmed it before the time `since`.
     """
     restores = read_restores(home)
     messages: list[str] = []

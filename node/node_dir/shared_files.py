@@ -5,9 +5,11 @@ Files are uploaded in chunks, read in ranges, and eventually deleted. The layout
     shared/<asset>/<partition>/<generation>-<digest>[.sealed]    A complete file whose digest has been verified.
     shared/<asset>/<partition>/<generation>-<start>.part         A file that is being uploaded.
 
-The asset and partition directories are named by hashes. A file belongs to the version whose record has the same
-generation and digest, so nothing more has to be done to a file after its record is written. A salted, unencrypted file
-ends with its salt.
+`<asset>` and `<partition>` are hashes of the names. `<generation>` is the version number, and `<start>` identifies the
+attempt that is writing the file.
+
+A file is matched to its materialization record by version number and digest, so it doesn't have to be renamed once the
+record is written. If an unencrypted file has a salted digest, the salt is appended to the file.
 
 Spec: docs/spec/sharing.md.
 """
@@ -39,7 +41,10 @@ _HASH_CHUNK_BYTES: Final = 1_048_576
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """The identity of a file that a running step is uploading: its asset, partition, generation, and start record."""
+    """Identifies a file that a running step is uploading to its node for sharing.
+
+    `generation` is the version number. `start` is the ID of the record that the step began work on the version.
+    """
 
     asset: str
     partition: str
@@ -49,7 +54,10 @@ class Upload:
 
 @dataclass(frozen=True, slots=True)
 class RetainedFiles:
-    """The names of the shared files to retain in a partition's folder, and its highest recorded generation."""
+    """The shared files to keep in one partition's folder when old files are deleted.
+
+    `generation` is the partition's highest recorded version number.
+    """
 
     folder: Path
     names: Collection[str] = ()
@@ -188,9 +196,9 @@ class SharedFileStore:
         sync_folder(final_path.parent)
 
     def prune_partition(self, retained: RetainedFiles) -> None:
-        """Delete the files of a partition that are not listed in `retained`.
+        """Delete a partition's shared files, except for those that `retained` lists.
 
-        Files of a generation that has no record yet are deleted only after `UNRECORDED_FILE_TTL_S`.
+        A file whose version has not been recorded yet is deleted only after `UNRECORDED_FILE_TTL_S` seconds.
         """
 
         def should_retain(path: Path) -> bool:

@@ -33,9 +33,10 @@ from comity.protocol.serialization.identifiers import sha256
 
 
 def compute_index_salt(start: str, partition: str) -> str:
-    """Compute the salt for a version's index of person IDs from the version's start record ID and partition.
+    """Compute the salt for hashing the person IDs in a version.
 
-    The salt is unique to the version, except that later versions of a filter list reuse it.
+    The salt is derived from the partition and from `start`, the ID of the record that work on the version began. It is
+    therefore unique to the version, although a filter list reuses its salt for later versions.
     """
     return sha256(parse_hex_id(start, "start") + partition.encode()).hex()
 
@@ -148,11 +149,14 @@ def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
 def load_filter_list_values(
     home: NodeDirectory, digest: bytes, *, match_any_spelling: bool
 ) -> FilterListValues:
-    """Load the hashed person IDs from a filter list's index, for a step that filters rows by that list.
+    """Load the hashed person IDs from a filter list's index file, for a step that filters rows by that list.
+
+    Args:
+        match_any_spelling: Whether the step must also match IDs that are formatted differently from those in the list.
 
     Raises:
-        `ConfigError`: if the index is missing, modified, too long, or built with a different secret, or if
-            `match_any_spelling` is set and the index lacks the entries for differently formatted IDs.
+        `ConfigError`: if the index is missing, modified, too long, or built with a different secret. Also raised if
+            `match_any_spelling` is set but the index is too old to support it.
     """
     data, _ = read_file(
         home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES

@@ -24,7 +24,7 @@ class WildcardCopy(msgspec.Struct, frozen=True):
 
     @property
     def is_remote(self) -> bool:
-        """Whether the copy is in a remote store, which the node can't inspect because only Dagster has the keys."""
+        """Whether the copy is in a remote store, which the node can't inspect because only Dagster has access to it."""
         return "://" in self.exchange
 
     @property

@@ -1,9 +1,10 @@
 """Polls for changes that should refresh open web UI tabs or trigger the webhook.
 
-Polling runs once a second, and only while there are subscribers. The state machines report immediately when one of this
-organization's intents progresses, but they don't report records from partners. Each poll therefore compares the newest
-records of every kind that users see. Subscribers also query again periodically, which catches anything that polling
-missed.
+Polling runs once a second, and only while a tab or the webhook is subscribed. It is needed because the node signals
+progress on its own intents immediately, but doesn't signal the arrival of partners' records. Each poll checks whether
+there is a newer record of any kind that users can see.
+
+As a fallback, subscribers also reload their data periodically.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Tracks which OpenLineage events are still unsent, using a position in the node's log.
 
-It also stores two kinds of information that the events need but that no record contains: dataset locations and step
-failures. `read_next_unsent` only reads. The other functions must run on the worker thread.
+The module also stores dataset locations and step failures, because the events need them and no signed record contains
+them.
+
+`read_next_unsent` doesn't write anything. All other functions must run on the worker thread.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ CODE_CHARS_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class OutboxPosition:
-    """A position in the outbox, as a count of records in the node's own log and a count of step failures."""
+    """A position in the queue of OpenLineage events to send.
+
+    Events come from two sources, so the position has two counts: records in the node's own log, and step failures.
+    """
 
     records: int
     failures: int
@@ -77,7 +82,11 @@ def mark_sent(core: CoalitionCore, sent: OutboxPosition) -> None:
 def read_next_unsent(
     core: CoalitionCore, sent: OutboxPosition, last: OutboxPosition
 ) -> tuple[list[bytes] | StepFailureRow, OutboxPosition]:
-    """Return the next unsent step failure or batch of record IDs before `last`, and the position that follows."""
+    """Return the next item to send to OpenLineage, and the queue position after that item.
+
+    The item is either one step failure or a batch of record IDs. `sent` is the position reached so far, and `last` is
+    the position at which to stop.
+    """
     number = max(sent.failures, last.failures - FAILURES_MAX)
     failure = core.store.find(StepFailureRow, core.coalition, number) if number < last.failures else None
     if failure is not None and failure.records_before <= sent.records:
@@ -122,7 +131,10 @@ def save_dataset_locations(
 
 
 def record_step_failure(core: CoalitionCore, request: FailureRequest) -> FailureResponse:
-    """Queue a failure event with a failed run's latest start records, in each coalition that decided its step."""
+    """Queue an OpenLineage failure event for a failed step, in each coalition that decided on the step.
+
+    The event refers to the run's latest attempt at each of the step's outputs.
+    """
     codes = [code[:CODE_CHARS_MAX] for code in request.codes[:CODES_MAX]]
     count = 0
     for coalition, intent in list_linked_intents(core, parse_hex_id(request.intent, "intent")):

@@ -78,10 +78,10 @@ class LineageSender:
             await call(outbox.mark_sent, core, sent := next_position)
 
     def _get_version_environment(self, slot: VersionSlot) -> str:
-        """Return the environment of the version in `slot`, or production if there is no such version.
+        """Return the environment of an asset version, or production if the node has no such version.
 
-        Events are built on a separate thread, so this delegates to the worker thread, which alone may read other
-        coalitions.
+        The version may be in another coalition, whose data only the worker thread may read. Because this method is
+        called on the thread that builds events, it hands the lookup to the worker thread.
         """
         versions = trio.from_thread.run(
             self._service.call, partial(self._service.core.coalitions.find_versions_in_slot, slot)

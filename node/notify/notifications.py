@@ -1,8 +1,8 @@
 """Decides which events the webhook receives, and builds their payloads.
 
-The events report intents that are waiting, how they were decided, and versions that were invalidated, rolled back, or
-tainted. Intent state is read in the same way as for the CLI and the web UI, and an event is sent for each difference
-between two polls.
+An event is sent when an intent starts waiting, when a waiting intent is decided, and when a version is invalidated,
+rolled back, or tainted. The module finds these changes by polling the same state that the CLI and the web UI show, and
+comparing successive polls.
 
 When a node starts, it reports all waiting intents again, because it can't know whether they were already reported. It
 later reports their outcomes too. Refusals and invalid versions from before the start aren't reported.
@@ -70,12 +70,12 @@ class NotificationSnapshot:
         waiting: The rows that `comity waiting` shows, by intent. A step without an intent is keyed by its run and name.
         refused: This organization's refused intents.
         voting: The intents that are being voted on. There is nothing new to report about them.
-        settled: The previously reported intents that have been decided or have ended, each with its row.
-        approved: The other previously reported intents that this organization's approvers have approved and that await
-            a decision.
-        invalid: This organization's retracted or tainted versions, each with its state.
-        newly_invalid: A batch of the versions that weren't yet known to be invalid, each with the intent that produced
-            it.
+        settled: A summary of each intent that was reported as waiting and has since been decided or has ended.
+        approved: The intents that were reported as waiting, have since been approved by this organization, and are not
+            decided yet.
+        invalid: This organization's invalidated, rolled-back, or tainted versions, each with its status.
+        newly_invalid: The entries of `invalid` that are new since the last snapshot, up to a limit. Each has a summary
+            of the intent that produced the version.
     """
 
     waiting: Mapping[str, Json] = field(default_factory=dict[str, Json])
@@ -93,9 +93,9 @@ def capture_snapshot(
     """Return the current state of everything that the webhook could report. This runs on the worker thread.
 
     Args:
-        known: The intents that were reported as waiting, whose outcomes are looked up.
-        known_invalid: The versions already known to be invalid. If `None`, versions that are already invalid aren't
-            reported.
+        known: The intents that were previously reported as waiting. The snapshot includes their outcomes.
+        known_invalid: The invalid versions from the previous snapshot. Any other invalid version is marked as new, so
+            that it is reported. Pass `None` for the first snapshot, in which no version is marked as new.
     """
     rows = waiting_list.list_waiting(core)
     waiting = {_get_row_key(row): row for row in rows if row["standing"] != "asking"}
@@ -161,7 +161,7 @@ def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
 
 
 def _get_row_key(row: Json) -> str:
-    """Return the key that identifies a waiting row: its intent ID, or its run and step if it has no intent."""
+    """Return a key for a row of `comity waiting`: the intent ID, or the run and step if there is no intent."""
     return str(row["intent"]) or f"{row['run']}{_STEP_KEY_SEPARATOR}{row['step']}{row.get('version', '')}"
 
 
@@ -173,7 +173,10 @@ class IntentNotification:
 
 @dataclass(frozen=True, slots=True)
 class _LastNotification:
-    """The last notification sent about a waiting intent: its event, its unmet needs, and who had declined."""
+    """The content of the last notification sent about a waiting intent.
+
+    It consists of the event type, the requirements that were still unmet, and who had declined to approve.
+    """
 
     event: Event
     needs: str
@@ -193,13 +196,14 @@ process.
 
 
 class IntentChangeDetector:
-    """A detector that compares successive snapshots to find the intent and version events to report.
+    """A detector that compares successive snapshots of intents and versions to find the webhook events to send.
 
     It uses neither a clock nor the network.
 
     Args:
-        previously_waiting: The intents that an earlier process may have reported as waiting.
-        baseline: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the baseline.
+        previously_waiting: The intents that may have been reported as waiting before the node last restarted.
+        baseline: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the
+            baseline.
     """
 
     def __init__(

@@ -177,7 +177,7 @@ def _add_response_status(
 
 
 def read_aggregates(core: CoalitionCore, home: NodeDirectory, version: bytes) -> DisplayTable:
-    """Return the aggregates in this organization's pooled result, or in a site response that it has sent.
+    """Return the aggregates from a pooled query's result, or from a response that this site has already sent.
 
     Raises:
         `RequestRefusedError`: if there are no aggregates, or they are invalidated or out of date.

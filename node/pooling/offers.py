@@ -75,11 +75,15 @@ def normalize_offer_columns(request: OfferRequest, terms: TableTerms) -> OfferRe
 
 
 def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest) -> tuple[Offer, bool]:
-    """Validate an offer request, and return the offer's body and whether it starts a new response history.
+    """Validate a request to offer a table for pooled queries, and build the offer without signing it.
+
+    Returns:
+        The offer, and whether it needs a new response history. That history tracks the responses that the site has
+            sent, in order to protect small groups.
 
     Raises:
-        `RequestRefusedError`: if the request is less strict than the table definition, or refers to something that the
-            coalition doesn't have.
+        `RequestRefusedError`: if the requested limits are less strict than the coalition's definition of the table.
+            Also raised if the request names a member or an authority class that the coalition doesn't have.
     """
     terms = get_current_pool_tables(core.record_set)[request.table]
     classes = [entry.name for entry in require_governance(core).taxonomy.classes]
@@ -129,9 +133,10 @@ def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest)
 def _find_existing_history_id(
     core: CoalitionCore, home: NodeDirectory, request: OfferRequest
 ) -> bytes | None:
-    """Return the ID of the response history used by earlier offers, or `None` if there were none.
+    """Return the ID of the response history that a new offer must continue, or `None` if there is none.
 
-    This considers offers of the same table, and offers of the same data in any coalition. Withdrawing an offer doesn't
+    A response history tracks the responses that a site has sent, in order to protect small groups. It carries over from
+    earlier offers of the same table, and from offers of the same data in any coalition. Withdrawing an offer doesn't
     discard its history.
     """
     history_ids: set[bytes] = set()
@@ -199,7 +204,10 @@ def get_history_path(core: CoalitionCore, home: NodeDirectory, offer: Offer) -> 
 
 
 def resolve_data_for_offer(core: CoalitionCore, home: NodeDirectory, offer: OfferRecord) -> OfferedData:
-    """Describe the current data behind an active offer, using the request that was saved with the offer."""
+    """Describe the current state of the file or asset that this site offers for pooled queries.
+
+    The data's location comes from the original offer request, which the node saved.
+    """
     request = pool_files.load_offer_details(home, offer.id)
     if request is None:
         raise build_offer_refusal(
@@ -211,9 +219,9 @@ def resolve_data_for_offer(core: CoalitionCore, home: NodeDirectory, offer: Offe
 def resolve_offered_data(
     core: CoalitionCore, home: NodeDirectory, request: OfferRequest, offer: Offer
 ) -> OfferedData:
-    """Describe the current state of the data that an offer request refers to.
+    """Describe the current state of the file or asset in a request to offer a table for pooled queries.
 
-    Rules treat an offered file as the asset that has the table's name.
+    A plain file has no asset name, so policy rules treat it as an asset named after the offered table.
 
     Raises:
         `RequestRefusedError`: if the file is missing, or the asset can't be queried.

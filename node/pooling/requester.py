@@ -1,6 +1,7 @@
 """The requester's side of a pooled query: signs the query and fetches each site's response for pooling.
 
-The node doesn't store partners' responses, so the site authorizes every use of its response again.
+The requester's node doesn't store the responses. Each use fetches them again, so a site gets to authorize every use of
+its response.
 """
 
 from __future__ import annotations
@@ -139,7 +140,8 @@ async def fetch_site_response(
 ) -> CollectResponse:
     """Request a site's response to a pooled query.
 
-    The response's file is returned only to a permitted step that has the response as an input.
+    The file with the response's aggregates is returned only if the caller is a permitted step whose intent lists the
+    response as an input.
     """
     core, epoch = service.core, await service.call(lambda: service.core.record_set.epoch)
     offline = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})

@@ -1,7 +1,9 @@
 """Runs a site's pooled query tasks: checking offered tables, computing responses, and replying to requesters.
 
-It also handles `--accept-loss`. A runner process reads the data, so the worker thread, which also votes, never waits
-for a table. Responses are computed one at a time.
+A separate runner process reads the tables, so that a slow table never delays the node's worker thread, which also
+votes. Responses are computed one at a time.
+
+The module also handles `--accept-loss`, with which an operator resets a lost history of sent responses.
 """
 
 from __future__ import annotations
@@ -116,7 +118,9 @@ class Site:
         return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
     async def update_offer(self, service: CoalitionService, request: OfferChangeRequest) -> OwnOffer:
-        """Withdraw an offer, or accept the loss of its response history and start a new one.
+        """Withdraw the offer of a table, or reset the offer's history of sent responses (`--accept-loss`).
+
+        A reset is allowed only if the history is lost, is full, or no longer matches the table.
 
         Raises:
             `RequestRefusedError`: `offer_refused`.
@@ -237,9 +241,10 @@ class Site:
     async def _prepare_response(
         self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
-        """Compute a new response to a query if one is due, and return the response's status.
+        """Compute a new response to a pooled query if necessary, and return the response's status.
 
-        If `will_send` is set, a `ready` response is also checked against the response history again and added to it.
+        Set `will_send` if the response is about to be sent. A response that is ready is then checked once more for
+        conflicts with responses sent earlier, and is added to the site's history of sent responses.
         """
         async with self._lock:
             try:
@@ -302,9 +307,9 @@ class Site:
     async def _add_to_history(
         self, service: CoalitionService, query: QuestionRecord, response: VersionRecord
     ) -> bool:
-        """Check a response against the site's history of earlier responses, and add it to the history.
+        """Check a response for conflicts with those that the site sent earlier, and add it to the site's history.
 
-        Return `False` if a new version of the response is needed.
+        Return `False` if the response must be recomputed instead.
         """
         offer = await service.call(offers.find_own_offer, service.core, query.body.table)
         stored = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, response.id)
@@ -365,7 +370,7 @@ class Site:
 
 
 def _list_open_query_rows(core: CoalitionCore, after: int) -> list[int]:
-    """Return the store positions of the pooled queries that may still be open."""
+    """Return the database row numbers of the pooled queries that are recent enough to still be open."""
     return core.store.list_row_numbers("question", core.clock.now() - QUERY_OPEN_S_MAX, after)
 
 

@@ -69,9 +69,10 @@ class ResponseStatus:
 
 
 def get_response_status(core: CoalitionCore, home: NodeDirectory, query: QuestionRecord) -> ResponseStatus:
-    """Return the status of the newest version of this site's response to a query.
+    """Return the status of the newest version of this site's response to a pooled query.
 
-    The state is `unanswered` if computing a new version could help.
+    The status is `unanswered` if there is no response yet, or if the existing one is unusable and recomputing it could
+    help.
     """
     response = next(iter_own_query_versions(core, query), None)
     if reason := explain_query_declined(core, query):
@@ -101,14 +102,18 @@ def get_response_status(core: CoalitionCore, home: NodeDirectory, query: Questio
 def plan_response(
     core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, pooled: bytes | None, *, conflicts: bool
 ) -> ResponseStatus | SiteResponseJob:
-    """Return a job that computes a new response to a query if one is due, or else the response's status.
+    """Return a job that computes a new response to a pooled query, or the current status if none is needed.
 
-    A new version is due if no existing version can be sent, the newest one conflicts with another response, an officer
-    has approved sending the aggregates that it withheld, or the underlying data has changed.
+    A new response is needed in any of these cases:
+
+    - No existing version of the response can be sent.
+    - The newest version conflicts with a response to another query.
+    - An approver has allowed the site to send aggregates that the newest version withheld.
+    - The underlying data has changed.
 
     Args:
-        pooled: The version of the response that the requester has already pooled.
-        conflicts: Whether the newest version conflicts with a response that was sent after it was computed.
+        pooled: The version of the response that the requester has already combined into a result.
+        conflicts: Whether the newest version conflicts with a response that the site sent after computing that version.
 
     Raises:
         `RequestRefusedError`: if the offered data can't be read.
@@ -194,9 +199,10 @@ def _build_response_job(
 def build_history_replay_jobs(
     core: CoalitionCore, home: NodeDirectory, memory: bytes
 ) -> list[RebuildHistoryJob]:
-    """Return the jobs that replay past queries into a new response history.
+    """Return the jobs that rebuild a site's history of sent responses by replaying past pooled queries.
 
-    There is one job for each active offer, in any coalition, that uses the history identified by `memory`.
+    `memory` is the history's ID. Several active offers, even in different coalitions, can share one history, and each
+    gets its own job.
     """
     jobs: list[RebuildHistoryJob] = []
     for coalition in core.coalitions:

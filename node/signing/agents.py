@@ -1,7 +1,8 @@
 """Signs the records for `comity agent suspend`, `resume`, and `narrow` in each of the agent's coalitions.
 
-A suspension can't be undone. To resume or narrow an agent, the same delegator therefore issues a new credential that
-replaces the old one. All records are signed before the first is published.
+A suspension can't be undone. Resuming an agent therefore replaces its credential with a new one, and so does narrowing
+its permissions. The new credential must be signed by whoever issued the old one. All records are signed before the
+first is published.
 """
 
 from __future__ import annotations
@@ -56,7 +57,11 @@ class DelegationLimits:
 
 @dataclass(frozen=True)
 class AgentController:
-    """The party that controls an agent: a delegator with their own key, or otherwise the organization."""
+    """Signs changes to an AI agent's credentials on behalf of whoever controls the agent.
+
+    If a personal key is given, that is the person who delegated authority to the agent. Otherwise, it is the
+    organization.
+    """
 
     signing: SigningContext
     key: Path | None
@@ -104,11 +109,14 @@ class AgentController:
     def sign_suspension(
         self, row: AgentCredential, until: int = 0, reason: str = "suspended"
     ) -> SignedRecord:
-        """Sign the suspension of a credential, either until `until` or for the rest of its lifetime.
+        """Sign a suspension of an agent's credential.
+
+        The suspension ends at the time `until`. By default, it lasts until the credential expires.
 
         Raises:
-            `ConfigError`: if the key may not suspend the credential, or if voters would ignore any further suspension
-                after this one.
+            `ConfigError`: if the signing key may not suspend the credential. Voters honor only a limited number of
+                suspensions per credential, so a temporary suspension is also refused if it would leave no room for
+                another.
         """
         if until and row["suspensions"] >= ADVERSE_PER_SUBJECT_MAX - 2:
             raise ConfigError(
@@ -200,7 +208,10 @@ class AgentController:
         return replace(limits, reads=reads, assets=assets)
 
     def _may_reveal_pattern(self, row: AgentCredential, pattern: str) -> bool:
-        """Check whether a credential can list `pattern` as readable without showing partners internal asset names."""
+        """Check whether an asset pattern can be added to a credential without revealing internal names to partners.
+
+        The pattern would appear in the credential's list of readable assets, which the coalition's members can see.
+        """
         signing = self._get_coalition_signing(row)
         known = (
             load_known_names(signing)
@@ -249,9 +260,10 @@ class AgentController:
 
 
 def _intersect_patterns(requested: Sequence[str], current: Sequence[str]) -> list[str]:
-    """Return the patterns from each list that are covered by a pattern in the other list.
+    """Return the asset patterns that are allowed by both the `requested` list and the `current` list.
 
-    If `requested` is empty, return all of the `current` patterns.
+    A pattern from either list is kept if a pattern in the other list covers it. If `requested` is empty, all of the
+    `current` patterns are returned.
     """
     # For example, the intersection of `*/released` and `clinic.example/**` is `clinic.example/released`.
     requested = [

@@ -63,7 +63,9 @@ def build_intent_for_display(
     *,
     said: IntentDetails | None = None,
 ) -> IntentDetails:
-    """Return the node's details about an intent, with every signed field read from the record itself.
+    """Return the details of an intent to show to an approver, taking signed fields from the signed record.
+
+    The node's description of the intent (`details`) supplies the remaining fields.
 
     Args:
         said: an alias for `details`, for programs written before Comity 0.4.0.

@@ -103,10 +103,10 @@ class AssetSource:
     """One candidate for the source code that produces an asset.
 
     Attributes:
-        pattern: the assets that a statement about this code will apply to.
-        code_details: the node's response about this code. Without a node, it contains only the asset, the digest, and
-            the files.
-        intent: the intent, if the code is an agent's SQL.
+        pattern: the asset pattern that a review or authorship record for this code will apply to.
+        code_details: what the node knows about this code. If no node is available, this contains only the asset, the
+            digest, and the files.
+        intent: if the code is an agent's SQL, the intent that would run it.
         coalition: the name of the coalition, if the node directory has several.
     """
 
@@ -174,10 +174,13 @@ def _is_agent_sql(intent: IntentDetails) -> bool:
 def _find_selected_intent(
     signing: SigningContext, selection: CodeSelection
 ) -> tuple[SigningContext, IntentDetails] | None:
-    """Look up the intent whose ID is the only name in `selection`, or return `None` if the name isn't an ID.
+    """Look up the intent that the user selected by ID on the command line.
 
-    Return the intent together with a signing context for its coalition. A word such as `decade` is a valid hex prefix
-    but may also be an asset name, so it counts as an ID only if the node has a matching intent.
+    Return the intent together with a signing context for its coalition. Return `None` unless the user passed exactly
+    one argument and that argument is an intent ID.
+
+    An argument such as `decade` could be either a hex ID prefix or an asset name. It counts as an ID only if the node
+    has a matching intent.
     """
     names = selection.names
     if (
@@ -294,7 +297,7 @@ def _build_command_source(selection: CodeSelection) -> CheckoutSource:
 def _fetch_code_details(
     signing: SigningContext, asset_sources: Sequence[AssetSource], request: CodeRequest, *, keep: bool = False
 ) -> list[AssetSource]:
-    """Query the node about each source in a checkout, and return the sources with its responses attached.
+    """Ask the node what it knows about each piece of code found in a checkout, and attach its answers.
 
     The queries are sent in batches, which leaves the node time for other work.
     """
@@ -339,8 +342,8 @@ def _fetch_intent_sources(
 ) -> list[AssetSource]:
     """Fetch the node's details about the code that an intent refers to.
 
-    The sources have a digest to sign only if the code is an agent's SQL. That digest is computed from the SQL that is
-    displayed.
+    The results include a digest that can be signed only if the code is an agent's SQL. That digest is computed locally,
+    from the SQL text that is shown to the signer.
     """
     sql = intent_details.get("statement")
     digest = compute_sql_source_digest(SqlStatement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
@@ -392,12 +395,13 @@ def find_sources_to_show(signing: SigningContext, selection: CodeSelection) -> l
 def build_signing_plan(
     signing: SigningContext, selection: CodeSelection, options: StatementOptions
 ) -> SigningPlan:
-    """Determine which code to sign in each coalition, and check that the statements would be valid.
+    """Determine which code to sign a review or authorship record for, in each coalition.
 
-    With `--out` and no node directory, only the credential is checked.
+    This also checks that the records would be valid. With `--out` and no node directory, only the signer's credential
+    is checked.
 
     Raises:
-        ConfigError: if the statement would not be valid.
+        ConfigError: if the requested records would not be valid.
     """
     is_offline = options.out is not None and not _has_node_directory(signing)
     credentials = (
@@ -466,7 +470,11 @@ def _fetch_sources_to_sign(
     asset_sources: Sequence[AssetSource],
     request: CodeRequest,
 ) -> list[AssetSource]:
-    """Fetch one coalition's code details for `intent_details` if it is given, and otherwise for `asset_sources`."""
+    """Fetch what one coalition knows about the code that is about to be signed.
+
+    The code is that of the selected intent (`intent_details`), if there is one. Otherwise, it is the code found in the
+    checkout (`asset_sources`).
+    """
     sources = (
         _fetch_intent_sources(coalition_signing, intent_details, request)
         if intent_details is not None
@@ -481,10 +489,14 @@ def _fetch_sources_to_sign(
 
 
 def _require_eligible_credential(credential: SignedRecord, options: StatementOptions) -> None:
-    """Raise `ConfigError` unless the credential may sign this kind of code statement.
+    """Raise `ConfigError` unless a credential may sign the requested code review or authorship record.
 
-    Agents can't review code. Automation credentials must report a review from a code hosting platform, and no other
-    credential may do so. A review requires the `approve` action.
+    The rules are:
+
+    - Agents can't review code.
+    - A review requires a credential that allows the `approve` action.
+    - A credential for automated jobs can only report a review that took place on a code hosting platform. No other kind
+      of credential can report such a review.
     """
     body = decode_credential_body(credential)
     is_ci, is_review = body.subject_kind == "automation", options.claim == REVIEWED
@@ -512,7 +524,7 @@ def _require_eligible_credential(credential: SignedRecord, options: StatementOpt
 def _explain_invalid_statement(
     asset_source: AssetSource, credential: SignedRecord, options: StatementOptions
 ) -> str:
-    """Explain why a statement about this code would be invalid, or return an empty string if it would be valid."""
+    """Explain why a review or authorship record for some code would be invalid, or return `""` if it is valid."""
     if asset_source.digest.hex() != asset_source.code_details["digest"] or not asset_source.digest:
         return "the requester's node did not provide the SQL that the request refers to"
     is_author = decode_credential_body(credential).subject in _collect_authors(asset_source, options)
@@ -522,10 +534,10 @@ def _explain_invalid_statement(
 
 
 def _collect_authors(asset_source: AssetSource, options: StatementOptions) -> frozenset[str]:
-    """Return the authors to list in a code review, or an empty set if the statement is not a review.
+    """Return the authors to list in a code review, or an empty set if the record being signed is not a review.
 
-    The authors are those passed to `--author`, plus everyone who has signed an authorship statement and not withdrawn
-    it, even if that statement has expired.
+    The authors are those passed to `--author`, plus everyone who has signed a record saying that they wrote the code.
+    Expired authorship records count, but withdrawn ones don't.
     """
     rows = asset_source.code_details.get("statements", ())
     signed_authors = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
@@ -585,9 +597,10 @@ def sign_and_deliver_statements(
 def _sign_statement_records(
     holder: SigningIdentity, asset_sources: Sequence[AssetSource], options: StatementOptions, at: int
 ) -> Iterator[SignedRecord]:
-    """Sign and yield separate statement records for each combination of asset pattern and authors.
+    """Sign and yield code review or authorship records, separately for each asset pattern and set of authors.
 
-    The code is grouped by its authors because a review lists only the authors of the code that it covers.
+    Code with different authors needs separate records, because a review lists only the authors of the code that it
+    covers.
     """
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
     for asset_source in asset_sources:
@@ -610,14 +623,15 @@ def _sign_statement_records(
 def withdraw_code_statement(
     signing: SigningContext, file_or_id: str, key: Path, credential: str, out: Path | None
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Withdraw a code review or authorship statement, along with the statements that were signed together with it.
+    """Withdraw a code review or authorship record, along with the records that were signed together with it.
 
     Returns:
-        The delivery result for each withdrawal, and the IDs of the same key's other statements that still apply to that
-            code.
+        Two lists. The first has the delivery result for each withdrawal. The second has the IDs of other records,
+            signed with the same key, that still apply to the code.
 
     Raises:
-        ConfigError: if the record is not a code statement signed with this key, or has already been withdrawn.
+        ConfigError: if the record is not a review or authorship record signed with the given key, or has already been
+            withdrawn.
     """
     record, credentials = (
         signing.load_record(file_or_id, "observation"),

@@ -230,10 +230,10 @@ class SigningContext:
         return frozenset(domain for member in members for domain in member.namespaces)
 
     def read_disclosable_domains(self) -> frozenset[str]:
-        """Return the member domains that a wildcard may expand to in a record for this coalition.
+        """Return the member domains that an asset wildcard may expand to in a record for the selected coalition.
 
-        If the coalition includes partners, only its own domains are returned, so that the record doesn't reveal the
-        members of the node's other coalitions.
+        If the selected coalition includes partners, only the domains of its own members are returned. This keeps the
+        record from revealing who is in the node's other coalitions.
         """
         from comity.node.coalition.asset_coverage import load_coverage
 
@@ -279,9 +279,9 @@ class SigningContext:
         return self.places[key]
 
     def _find_default_organization_key(self, coalition: bytes | None) -> Path | SigningDevice:
-        """Find the organization key to use by default: the file in the node directory, or a remembered device.
+        """Find the organization key to use by default: a file in the node directory, or a saved signing device.
 
-        The choice is made among the organization's active keys, starting with the key on the node's card.
+        If the organization has several active keys, the one listed on the node's card is tried first.
         """
         from comity.node.coalition.cards import read_card
         from comity.node.coalition.coalition_file import read_coalition_file
