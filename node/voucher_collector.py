@@ -1,8 +1,10 @@
-"""The background task that collects and renews vouchers for a coalition's cross-coalition inputs.
+"""The background task that collects and renews vouchers for inputs that come from other coalitions.
 
-The vouchers come from the node's other coalitions that this coalition recognizes. A collection round for waiting
-intents runs immediately. A full round, over all versions that have cross-coalition inputs, runs every few minutes and
-whenever a record arrives that may affect those versions.
+A voucher is collected in the input's source coalition. The node must be a member of that coalition, and the receiving
+coalition must recognize it.
+
+Vouchers for waiting intents are collected immediately. In addition, all versions that have such inputs are checked
+every few minutes, and whenever a record arrives that may affect them.
 
 Spec: docs/spec/recognition.md section 5.
 """
@@ -98,9 +100,9 @@ class _VoucherCollector:
         )
 
     async def run_due_rounds(self, *, is_requested: bool) -> None:
-        """Run the voucher collection rounds that are due.
+        """Collect the vouchers that are due, both for waiting intents and for the periodic renewal.
 
-        If `is_requested` is true, first run a round for the intents that are waiting.
+        The vouchers for waiting intents are collected first, and only if `is_requested` is true.
         """
         if is_requested:
             await self._run_collection_round([])
@@ -137,7 +139,8 @@ class _VoucherCollector:
     def _find_pre_restore_vouchers(self) -> frozenset[bytes]:
         """Return the IDs of this organization's vouchers that were issued before the node was last restored.
 
-        The node cannot monitor cross-coalition inputs that are missing from the backup.
+        These vouchers may cover inputs that are missing from the backup, so the node can no longer check that they are
+        still valid.
         """
         core, restores = self.upper.core, self.upper.core.restore_state.read_restores()
         own_vouchers = (
@@ -174,9 +177,10 @@ class _VoucherCollector:
         return bool(entries)
 
     def _list_crossings_to_renew(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
-        """Return the cross-coalition inputs of those `versions` whose vouchers must still be renewed.
+        """Return the inputs from other coalitions whose vouchers must be renewed for the given versions.
 
-        A version qualifies if it is the latest version of its asset partition, or is less than `RENEWAL_DAYS` days old.
+        A version's vouchers are renewed as long as it is the latest version of its partition, or is less than
+        `RENEWAL_DAYS` days old.
         """
         core = self.upper.core
         since = core.clock.now() - RENEWAL_DAYS * DAY_S
@@ -232,7 +236,11 @@ class _VoucherCollector:
     def _plan_round(
         self, checks: dict[bytes, CrossingCheck], pre_restore_vouchers: frozenset[bytes]
     ) -> list[PendingVoucher]:
-        """Record objections, publish newer epochs and voucher withdrawals, and return the vouchers that are due."""
+        """Prepare one round of voucher collection, and return the vouchers that need to be collected.
+
+        This also records why any input can't get a voucher. It publishes the source coalition's new epochs in the
+        receiving coalition, and revokes the vouchers that are no longer valid.
+        """
         core, carrier, now = self.upper.core, self._planner, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
@@ -244,9 +252,10 @@ class _VoucherCollector:
         return carrier.plan_vouchers(checks, now)
 
     async def _find_denied_entries(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
-        """Return the voucher entry IDs of the cross-coalition inputs that fail this node's access check.
+        """Find the inputs from another coalition that this node's own access check refuses to vouch for.
 
-        Excluding these inputs avoids asking members for signatures that could not be used.
+        Return the digests that identify those inputs in a voucher. The caller skips them, to avoid asking members for
+        signatures that could not be used.
         """
 
         def find_denied_in_batch(batch: Sequence[VoucherCandidate]) -> list[bytes]:
@@ -261,7 +270,7 @@ class _VoucherCollector:
     def _check_voucher_access(
         self, crossings: Sequence[VoucherCandidate]
     ) -> AccessGrant[Literal["voucher"]] | None:
-        """Return an access grant to vouch for the given cross-coalition inputs.
+        """Check that this node may vouch for the given inputs from another coalition, and return the access grant.
 
         If access is denied, record the reason and return `None`.
         """

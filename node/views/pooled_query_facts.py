@@ -20,9 +20,9 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
-    """Return the lines that describe an intent's pooled query to an approver, by label.
+    """Describe an intent's pooled query to an approver, as a mapping from headings to lines of text.
 
-    The result is empty unless the intent produces a site's response or pooled aggregates.
+    The result is empty unless the intent writes a site's response to the query, or the query's combined result.
     """
     code = intent.body.code
     core = core.coalitions.find_core_with_record(code.digest, core)

@@ -70,11 +70,13 @@ def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
 
 
 def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int) -> list[CopyStatus]:
-    """List the results that await approval by someone in this organization, newest first within each partition.
+    """List the asset versions that someone in this organization must approve before a partner gets a copy.
+
+    Within each partition, the newest version comes first.
 
     Args:
-        versions_per_asset: once this many versions of an asset have been found, its earlier partitions are skipped.
-            Each takes a millisecond to read.
+        versions_per_asset: a soft limit, because each version takes a millisecond to read. Once this many versions of
+            an asset have been found, the asset's earlier partitions are skipped.
     """
     results: list[CopyStatus] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
@@ -89,9 +91,9 @@ def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int)
 
 
 def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
-    """Build a waiting list row for something that is still pending after its intent was decided.
+    """Build a `comity waiting` row for work that is still pending even though its intent has been decided.
 
-    The row's `needs` list is left empty for the caller to fill in.
+    The row's `needs` field, which lists the unmet requirements, is left empty for the caller to fill in.
     """
     row: dict[str, object] = {
         **build_intent_summary(core, intent),
@@ -142,8 +144,8 @@ def explain_blocked_copies(
 ) -> list[BridgeRefusal]:
     """Explain why partners can't currently receive a copy of a version.
 
-    This covers the partners whose copy is pending or was refused. If there are none, it covers the partners whose
-    release is awaiting approval.
+    The explanation covers each partner whose copy of this version is pending or was refused. If there is no such
+    partner, it covers the partners that are still awaiting approval to receive the asset at all.
     """
     asset, intent_record = version.body.asset, core.record_set.get(version.body.intent, Intent)
     if version.member != core.identity.member or intent_record is None:
@@ -248,9 +250,10 @@ def _iter_approved_release_rows(
 
 
 def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
-    """Yield release rows for the versions that need individual approval and haven't been copied yet.
+    """Yield `comity release list` rows for the versions that must be approved one by one.
 
-    A fully approved version gets one row for each approval. Any other version gets one row that shows what is missing.
+    Versions that were already copied to the partner are skipped. A fully approved version gets one row for each
+    approval. Any other version gets one row that shows what is missing.
     """
     for result in iter_all_copy_statuses(core):
         if result.state == "copied":
@@ -310,7 +313,10 @@ def _iter_waiting_release_rows(
 def _iter_releases_awaiting_approval(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
-    """Yield `(asset, partner, unmet needs)` for each of the organization's releases that only awaits approval."""
+    """Yield each of the organization's releases that is blocked only by a missing approval.
+
+    Each result is an `(asset, partner, unmet requirements)` tuple.
+    """
     own_member = core.identity.member
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for asset, version in newest.items():

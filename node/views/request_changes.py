@@ -145,9 +145,9 @@ def _describe_differences(
 
 
 def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
-    """Return the ordered sets of names, such as inputs and columns, by which two requests are compared.
+    """Extract the properties of an intent that are compared with an earlier intent, such as inputs and columns.
 
-    Each column name is prefixed with its asset.
+    The result maps each property to an ordered set of names. Each column name is prefixed with its asset.
     """
     groups = intent.classes
     aspects = {

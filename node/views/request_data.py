@@ -36,15 +36,15 @@ _ANY_COLUMNS_MESSAGE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class DataSummary:
-    """A summary of one asset's versions that have the same owners, classes, and columns.
-
-    `asset` is empty if the node doesn't know the asset's name.
+    """A summary of the versions of one asset that all have the same owners, classes, and columns.
 
     Attributes:
+        asset: the asset's name, or an empty string if the node doesn't know it.
         columns: a `(column, class)` pair for each class of each column. The class is empty for an unclassified column.
-        has_known_columns: whether the records list the columns. If not, `columns` contains those that a policy expects.
+        has_known_columns: whether the signed records list the columns. If they don't, `columns` contains the columns
+            that a policy expects.
         replaced: for an output, the columns whose values must be replaced, for example by masking.
-        column_limit_message: for an output, the message that says which columns it can have.
+        column_limit_message: for an output, a sentence that tells the approver which columns the output may have.
     """
 
     asset: str
@@ -85,7 +85,8 @@ def summarize_output(
 ) -> DataSummary:
     """Summarize one output of a request for an approver.
 
-    An output that declares no columns may contain any input column that is not withheld, as well as any other column.
+    If the output declares no columns, the summary lists the input columns that the permit doesn't withhold, and warns
+    that the output may have other columns too.
     """
     data = summarize_data(
         governance, group.asset, state, permitted.list_allowed_columns() if permitted else group.columns
@@ -115,10 +116,10 @@ def summarize_output(
 def list_withheld_output_columns(
     permits: Iterable[tuple[CoalitionCore, PermittedGroup]], inputs: Sequence[DataSummary]
 ) -> list[str]:
-    """List the columns that the permits from one or more coalitions withhold from one output.
+    """List the columns that are withheld from one output, by the permits of one or more coalitions.
 
-    If the output declares no columns, a permit has only keys derived from column names, so the names are recovered from
-    `inputs`.
+    If the output declares no columns, a permit identifies the withheld columns only by hashes of their names. The names
+    are then recovered by matching those hashes against the columns of the step's `inputs`.
     """
     input_columns, withheld = (
         [name for data in inputs if data.has_known_columns for name, _ in data.columns],

@@ -186,9 +186,10 @@ def _describe_requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> 
 def _list_outputs_with_permits(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
 ) -> list[tuple[PartitionGroup, GovernanceState, PermittedGroup | None]]:
-    """Return each output of an intent, with its governance state and what its permit allows.
+    """Return each output of an intent, with the output's owners and classes and what the permit allows for it.
 
-    For an open request, the result shows what a permit would allow once every outstanding requirement is met.
+    If the intent is still open, the result predicts what a permit would allow once every outstanding requirement is
+    met.
     """
     groups, decision, vote = (
         intent.body.classes,
@@ -231,7 +232,10 @@ def _list_outputs_with_permits(
 
 
 def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedGroup | None]:
-    """Return what another coalition of the writer's node permits, or would permit, for each output asset."""
+    """Map each output asset of an intent to what the coalition permits, or would permit, for that asset.
+
+    This is used when a step is voted on in several coalitions, to look up the results in the other coalitions.
+    """
     intent, governance = core.record_set.get(intent_id, Intent), core.record_set.get_governance()
     outputs = (
         _list_outputs_with_permits(core, governance, intent)
@@ -242,9 +246,10 @@ def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, Pe
 
 
 def _add_policy_data_classes(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
-    """Return a copy of `state` with the data classes that the coalition's policies assign to `asset`.
+    """Return a copy of an output's governance state (its owners and classes) with the policies' data classes.
 
-    The state keeps its own data classes if the policies assign none.
+    The copy has the data classes that the coalition's policies assign to `asset`. If the policies assign none, the data
+    classes are unchanged.
     """
     classes = {rule.data_class for bundle in governance.policies if (rule := bundle.find_asset_rule(asset))}
     return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))
@@ -252,9 +257,9 @@ def _add_policy_data_classes(governance: Governance, asset: str, state: Governan
 
 @lru_cache(maxsize=CACHED_DRY_RUNS_MAX)
 def _evaluate_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[GroupEvaluation, ...]:
-    """Reevaluate the request behind a vote as if all of its requirements, such as approvals, were met.
+    """Reevaluate the intent that a vote was cast on, as if all requirements, such as approvals, were met.
 
-    Additional requirements that appear only in a reevaluation are assumed to be met too.
+    Meeting one requirement can reveal another, so the evaluation is repeated with the new requirements met too.
     """
     vote = core.record_set.get(vote_id, Vote)
     context: EvaluationContext | None = rebuild_evaluation_context(core, vote) if vote is not None else None

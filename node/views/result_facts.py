@@ -138,10 +138,10 @@ def _describe_other_members(core: CoalitionCore, version: VersionRecord) -> str:
 
 
 def _get_display_state(core: CoalitionCore, result: CopyStatus) -> str:
-    """Return the state to display for a result.
+    """Return the status to display for a version that is being released to a partner.
 
-    A result that is available for download is shown as `approved`, instead of `copied`, until its recipient first
-    fetches it.
+    A version that is available for download internally has the status `copied`. It is displayed as `approved` until the
+    partner first fetches it.
     """
     if result.state != "copied":
         return result.state

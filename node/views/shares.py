@@ -153,9 +153,9 @@ def _check_recipient_software(core: CoalitionCore, member: str, share: Share) ->
 
 
 def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:
-    """Explain why a version has no file to share, if the next version will probably have no file either.
+    """Explain why a version has no file for partners to download.
 
-    Otherwise, return an empty list.
+    Return an empty list if the version has such a file, or if the asset's next version probably will.
     """
     content = version.body.content
     if get_transfer_media_type(version.body):

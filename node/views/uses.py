@@ -163,11 +163,12 @@ def iter_record_batches(query: Callable[[int, int], list[RecordRow]]) -> Iterato
 def _iter_partner_copies(
     core: CoalitionCore, version: bytes, signer: str = ""
 ) -> Iterator[tuple[int, str, Observation]]:
-    """Iterate over the copies of a version that partners received, as `(time, partner, first record)` tuples.
+    """Iterate over the copies of a version that partners received, as `(time, partner, record)` tuples.
 
-    A partner's first fetch counts as a copy. Only the first record of each copy is used, because a node that was
-    restored from a backup can record a copy again before a partner sends the original record back. If `signer` is set,
-    only that member's records are read.
+    A partner's first download counts as a copy. If `signer` is set, only the records signed by that member are read.
+
+    A node that was restored from a backup can record the same copy twice, so only the earliest record of each copy is
+    used.
     """
     first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
@@ -280,7 +281,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
 def _find_onward_deliveries(
     core: CoalitionCore, asset: str, versions: dict[bytes, str], period: Period
 ) -> Generator[None, None, list[OnwardDelivery]]:
-    """Find the copies that other members gave to third parties, of anything derived from these versions."""
+    """Find the cases in which another member derived data from these versions and sent it to a third party."""
     if all(coalition.is_sole_member for coalition in core.coalitions):
         return []
     owner = core.record_set.epoch.find_asset_writer(asset)
@@ -353,7 +354,7 @@ class _UsesCollector:
                 )
 
     def add_share_release(self, row: RecordRow) -> None:
-        """Add a record in which the writer's node handed out decryption keys or files."""
+        """Add a record that says that the writer's node handed out the asset's decryption keys or files."""
         grant = row.read_body(ShareRelease) if row.kind == "share_release" else None
         if grant is None:
             return
@@ -409,7 +410,7 @@ class _UsesCollector:
             self._count_use(row, version.intent, version.metering.authority, purpose, version.asset)
 
     def add_steps_without_result(self) -> Iterator[None]:
-        """Add the steps that may have read the asset but have no result recorded on this node."""
+        """Add the steps that may have read the asset, but for which this node has no materialization record."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
         version_ids = self._target.version_ids or self._versions
@@ -506,11 +507,12 @@ def _format_partner(member: str) -> str:
 
 
 def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
-    """Check whether a step that has no result on this node may have read its inputs.
+    """Check whether a step may have read its inputs, given that this node has no record of its output.
 
-    This organization's own step may have read them if it has a start record. A partner's step may have read them if it
-    has a permit, or if this organization voted for it and no refusal is known. The vote is enough because partners send
-    all of their refusals, but few of their permits.
+    - For this organization's own step, the answer is yes if the node recorded that the step started.
+    - For a partner's step, the answer is yes if the step has a permit, and no if it was refused.
+    - If the decision on a partner's step is unknown, the answer is yes if this organization voted to allow the step.
+      Partners send all of their refusals but few of their permits, so the step may well have been permitted.
     """
     about = core.store.list_rows_by_subject(request.id)
     decided = {row.kind: row.id for row in about if row.member == request.member}
@@ -593,9 +595,10 @@ def _add_out_of_date_versions(
 def _add_version_if_out_of_date(
     rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
 ) -> None:
-    """Count a version in `rows` if a withdrawal of consent has made it out of date.
+    """Add a version to the per-asset totals in `rows` if a withdrawal of consent has made it out of date.
 
-    The version's copies, readers, and deletions are gathered from all of this node's coalitions.
+    The totals include who received or read the version, and whether it was deleted. That information is gathered from
+    all of this node's coalitions.
     """
     if not is_version_out_of_date(core.record_set, version, core.clock.now()):
         return
@@ -651,8 +654,9 @@ class _Descendant:
     """A derived version, together with one of the assets that it was derived from.
 
     Attributes:
-        core: The core of the coalition that has the version's record.
-        is_new: Whether this is the first lineage path on which the version was found.
+        core: The part of the node that serves the coalition in which the version is recorded.
+        is_new: Whether the search reached the version for the first time. Several lineage paths can lead to one
+            version.
     """
 
     core: CoalitionCore
@@ -704,7 +708,10 @@ def _iter_descendant_batches(
 def _iter_lineage_keys(
     core: CoalitionCore, version: bytes, asset: str
 ) -> Iterator[tuple[CoalitionCore, bytes, str]]:
-    """Yield `(core, key, asset)` for each key under which this node's coalitions index a version's descendants."""
+    """Yield the index keys for looking up what was derived from a version, in each of the node's coalitions.
+
+    Each result is a tuple of the `CoalitionCore` to search, the index key, and the version's asset.
+    """
     yield core, version, asset
     record = core.record_set.get(version, MaterializationRecord) if core.coalitions.has_multiple else None
     if record is not None and (slot := get_version_slot(record)) is not None:
@@ -751,7 +758,10 @@ def _describe_partner_copies(rows: Iterable[DerivedAsset]) -> Iterator[str]:
 
 
 def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
-    """Yield a caveat if this organization let its data enter coalitions whose records this node doesn't have."""
+    """Yield a warning if `comity uses` may be incomplete because data was transferred to another coalition.
+
+    This applies if the organization allowed a transfer to a coalition whose records this node doesn't have.
+    """
     own = (
         record.body
         for record in core.record_set.list_by_type(Transition)

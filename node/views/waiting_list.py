@@ -1,6 +1,7 @@
-"""Implements `comity waiting`: lists the pending intents, held runs, reviews, and copies, and how to unblock each.
+"""Implements `comity waiting`, which lists everything that is pending and how to unblock it.
 
-Each entry also shows how it differs from similar entries. The functions run on the node's worker thread.
+The list covers intents, runs that are paused in the queue, code reviews, and copies for partners. If several intents
+write the same partitions, each entry shows which of its inputs differ. The functions run on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -69,19 +70,27 @@ keeps an asset with many partitions from hiding other requests.
 def list_waiting(core: CoalitionCore) -> list[WaitingIntent]:
     """Return everything that is pending, oldest first, with what would unblock each entry.
 
-    The list includes this node's own intents, and partners' intents that await an approval from someone in this
-    organization. It also includes steps of held runs that have no intent yet, outputs that a permit omitted pending a
-    code review, and results that partners will receive as soon as someone approves them. The `intent` field of these
-    additional entries is empty. If there are more than `LISTED_MAX` entries, each member gets an equal share of the
-    list, and the newest entries are kept.
+    The list includes:
+
+    - this node's own intents,
+    - partners' intents that await an approval from someone in this organization,
+    - steps that have no intent yet and whose run is paused in the queue,
+    - outputs that were left out of a permit until their code is reviewed, and
+    - versions that partners will receive as soon as someone approves them.
+
+    For the last three kinds, the entry's `intent` field is empty.
+
+    If there are more than `LISTED_MAX` entries, each member gets an equal share of the list, and the newest entries are
+    kept.
     """
     return truncate_waiting_list(core, collect_all_waiting(core))
 
 
 def truncate_waiting_list(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
-    """Limit the pending entries to `LISTED_MAX`, sort them oldest first, and add their differing inputs.
+    """Limit the list of pending entries to `LISTED_MAX`, and sort it oldest first.
 
-    Each member gets an equal share of the list, and the newest entries are kept.
+    Each member gets an equal share of the list, and the newest entries are kept. If several intents write the same
+    partitions, their entries are annotated with the input versions in which they differ.
     """
     rows = sorted(summaries, key=_get_sort_key, reverse=True)
     listed = select_round_robin(rows, lambda row: str(row["member"]), LISTED_MAX)
@@ -89,7 +98,10 @@ def truncate_waiting_list(core: CoalitionCore, summaries: list[WaitingSummary]) 
 
 
 def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
-    """Return every pending intent, held step, review, and copy, unsorted and before the overall size limit."""
+    """Return all entries for `comity waiting`, before they are sorted and limited in number.
+
+    The entries are the pending intents, steps of paused runs, code reviews, and copies for partners.
+    """
     rows: list[WaitingSummary] = [
         *list_unsubmitted_step_rows(core, list_held_runs(core)),
         *list_copies_awaiting_approval(core),
@@ -266,7 +278,7 @@ def _get_output_partitions(intent: Intent) -> frozenset[tuple[str, str]]:
 
 
 def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReference:
-    """Return a version's ID, asset, partition, and generation.
+    """Return a version's ID, asset, partition, and version number (`generation`).
 
     Only the ID is filled in if this node doesn't have the materialization record.
     """
@@ -283,14 +295,17 @@ def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReferen
 def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
     """Return the partners' intents that await an approval or a code review from someone in this organization.
 
-    Each intent is paired with those requirements. These are intents that this organization's own vote deferred. The
-    list omits:
+    An intent qualifies if this organization's own vote deferred it. Each intent is paired with the approvals and
+    reviews that it awaits.
 
-    - intents that have been decided or are no longer active,
-    - intents from organizations that have left the coalition, and all intents if this organization has left it,
-    - intents that need the consent of an organization that has left the coalition,
-    - authority classes that this organization may not issue,
-    - approvals that someone in this organization has already given.
+    An intent is left out if:
+
+    - it has been decided or is no longer active,
+    - this organization or the requesting organization has left the coalition, or
+    - it needs the consent of an organization that has left the coalition.
+
+    An approval is left out if someone in this organization has already given it, or if it requires an authority class
+    that this organization may not issue.
     """
     requests: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
     now, members = core.clock.now(), core.record_set.epoch.members
@@ -367,7 +382,10 @@ def get_approved_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 
 
 def list_unsubmitted_step_rows(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
-    """Return a waiting-list row for each step of a held run that has no intent yet, with what blocks the step."""
+    """Return a `comity waiting` row for each step that has no intent yet, with what blocks the step.
+
+    The steps come from `runs`, which are the runs that are paused in the orchestrator's queue.
+    """
     return [
         _build_unsubmitted_step_row(core, run, step) for run in runs for step in run.steps if not step.intent
     ]

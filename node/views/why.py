@@ -150,11 +150,17 @@ class WhySubject:
 def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
     """Gather the intents, decisions, and results that explain the state of a run, an asset, or a record.
 
+    `name` specifies what to explain, and is one of:
+
+    - A run ID, or a prefix of one.
+    - An asset name, optionally followed by `.COLUMN` and `@PARTITION`. The member prefix can be omitted if this
+      organization writes the asset.
+    - A record ID, or a prefix of one. The record can be an intent, a decision, a vote, a vote request, a step's start
+      record, or a materialization record.
+
     Args:
-        name: A run ID, an asset name, or a record ID. IDs can be shortened to a prefix. An asset name can be followed
-            by `.COLUMN` and `@PARTITION`, and needs no member prefix if this organization writes the asset. The record
-            can be an intent, a decision, a vote, a vote request, a start record, or a materialization record.
-        column: A column of the asset. If it is set, `name` is an asset, and any dots are part of the asset's name.
+        column: A column to explain. If it is set, `name` must be an asset, and any dots in `name` are part of the
+            asset's name.
 
     Raises:
         `RequestRefusedError`: `not_found` (with similar names as suggestions), `partition_missing`, or `form_invalid`.
@@ -243,7 +249,10 @@ def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> boo
 
 
 def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
-    """Check whether a step was refused for unpublished rules, and the organization's policies have since changed."""
+    """Check whether a refusal with the code `rules_not_published` is obsolete.
+
+    It is obsolete if the organization's policies have changed since the step was refused.
+    """
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
     for own in (coalition for coalition in core.coalitions.list_active_cores() if coalition.is_sole_member):
@@ -255,10 +264,11 @@ def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal
 
 
 def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list[BridgeRefusal]:
-    """Return the refusals for a run or an asset that the pipeline integration issued itself, without a vote.
+    """Return the refusals that a pipeline integration, such as Dagster's, issued without asking for a vote.
 
-    For an asset, only refusals since its latest version and its latest intent are included, along with anything that
-    currently blocks copies of that version.
+    The refusals concern the run or asset that `comity why` is explaining. For an asset, refusals are left out if they
+    are older than the asset's latest version or its latest intent. Anything that currently keeps partners from getting
+    a copy of the latest version is added.
     """
     if subject.kind == "asset":
         newest = (
@@ -298,7 +308,8 @@ def _list_later_problems(
 ) -> list[LaterProblem]:
     """Return the problems with a committed version that arose after it was written.
 
-    A problem is a revoked authority, an invalidated input, or a policy that has become stricter.
+    A problem is one of the following: the authority under which the version was written was revoked, an input was
+    invalidated, or a policy has become stricter.
     """
     if version is None or version.header.outcome != "promoted":
         return []
@@ -352,9 +363,9 @@ def _find_subject_by_name(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
-    """Find the record whose ID starts with `name`, and return it with its intent as the subject to explain.
+    """Resolve the argument of `comity why` as a record ID or ID prefix, and return the record with its intent.
 
-    Return `None` if `name` doesn't identify a record.
+    Return `None` if the argument (`name`) doesn't identify a record.
 
     Raises:
         `RequestRefusedError`: `not_found`, if the record has no intent, or if `name` is an ID that this coalition
@@ -383,7 +394,11 @@ def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
-    """Find the intent that a record refers to, in either its body or, as in an approval, its header's subjects."""
+    """Find the intent that a record refers to.
+
+    The intent's ID is taken from the record's body. If the body has none, as in an approval, the ID is taken from the
+    header's `subject` field.
+    """
     if record is None:
         return None
     intent_id: Any = getattr(record.body, "intent", None)
@@ -394,10 +409,10 @@ def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRe
 
 
 def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
-    """Find the run with the given ID or ID prefix, and return it with its intents as the subject to explain.
+    """Resolve the argument of `comity why` as a run ID or ID prefix, and return the run with its intents.
 
-    Each intent identifies its run with a `RunReference`. If the run requested the same work as another run, the intents
-    are those of the other run.
+    An intent belongs to the run that its `RunReference` specifies. A run that requested the same work as another run
+    shares that run's intents, so those are returned.
     """
     held_entry = find_held_run(core, name)
     own_intents = {row.intent for row in core.store.list_intents(run=name)}
@@ -436,10 +451,10 @@ def _find_subject_by_column(core: CoalitionCore, name: str) -> WhySubject | None
 
 
 def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
-    """Find an asset by name, and return it as the subject to explain, or `None` if the asset is unknown.
+    """Resolve the argument of `comity why` as an asset name, or return `None` if the asset is unknown.
 
-    The subject includes the asset's most recent intents and the intent of its latest version. The suffix `column` is
-    removed from the name first.
+    The result includes the asset's most recent intents and the intent of its latest version. If `column` is given, it
+    is first stripped from the end of the name.
     """
     text, partition = parse_asset_partition(name)
     asset = resolve_asset_id(core, text.removesuffix(column))
@@ -551,10 +566,10 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
 def _select_decision(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
-    """Return the decision on `intent` that is relevant to the subject being explained.
+    """Choose which decision on an intent `comity why` should show.
 
-    An intent can be decided again after a version was written under it, so the decision behind the subject's version or
-    record takes precedence over the latest decision.
+    An intent can be decided again after a version was written under it. If the user asked about a particular version or
+    record, the decision behind that version or record is returned. Otherwise, the latest decision is returned.
     """
     record_ids = [head.actuation for head in (subject.last_written, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
@@ -571,9 +586,10 @@ def _select_decision(
 
 
 def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
-    """Return the permitted outputs that match the asset and partition of the column being explained.
+    """Return the outputs in a permit that belong to the column that `comity why` is explaining.
 
-    The list is empty if the subject is not a column.
+    An output belongs to the column if it has the same asset and partition. The list is empty if the user didn't ask
+    about a column.
     """
     return [
         output
@@ -584,7 +600,10 @@ def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) 
 
 
 def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
-    """Return the classes for which a permit withholds the subject's column, if the asset declares no columns."""
+    """Return the column classes that cause a permit to withhold the column that `comity why` is explaining.
+
+    This is needed if the asset declares no columns, because the permit then can't withhold the column by name.
+    """
     selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
     return sorted({name for output in selected for name in output.find_withholding_classes(column)})
 
@@ -612,9 +631,10 @@ def _list_column_class_origins(
 
 
 def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
-    """Return the obligations of the rules that a permit's votes cite, each labeled with its rule.
+    """Return the obligations behind a permit, each labeled with the policy rule that imposes it.
 
-    The rules are looked up through the votes because an obligation in a permit doesn't identify its rule.
+    The permit doesn't say which rule an obligation came from, so the rules are found through the causes in the permit's
+    votes.
     """
     claims = [claim for claim in permit.claims if claim.obligations]
     governance = _get_permit_governance(core, permit) if claims else None
@@ -732,7 +752,10 @@ def _explain_intent(
 def _collect_code_statements(
     core: CoalitionCore, subject: WhySubject, intent: Intent, decision_record: Decision
 ) -> dict[str, list[CodeStatement]]:
-    """Return the code authorship statements and code reviews that a decision's votes counted, keyed by asset."""
+    """Return the signed statements about who wrote and who reviewed a step's code, keyed by asset.
+
+    Only the statements that the voters took into account for the given decision are included.
+    """
     vote_request = core.record_set.get(decision_record.body.ask, VoteRequest)
     if vote_request is None or not any(
         is_unexpired_code_statement(record, 0)
@@ -754,10 +777,11 @@ def _collect_code_statements(
 
 
 def _compute_code_history(subject: WhySubject) -> list[tuple[str, int]]:
-    """Return `(previous code digest, number of code versions)` for the step of each of the subject's intents.
+    """Summarize how the step's code has changed, for each intent that `comity why` shows.
 
-    The previous digest is empty unless the code changed just before that intent. A step can have several code versions
-    because a held run is resubmitted with the new code after a deployment.
+    Each result is a `(previous code digest, number of code versions)` pair. The previous digest is empty unless the
+    code changed just before that intent. A step can have several code versions because a run that is paused in the
+    queue is resubmitted with the new code after a deployment.
     """
     steps: defaultdict[tuple[str, str, str], list[bytes]] = defaultdict(list)
     history: list[tuple[str, list[bytes]]] = []
@@ -845,9 +869,11 @@ def _is_refusal_about_asset(core: CoalitionCore, report: RefusalRequest, subject
 
 
 def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
-    """Return the step's own report of a blocked copy, if the node's current reasons are still the same.
+    """Choose the best description of why a version can't be copied to a partner.
 
-    The step's report is preferred because it has the time and the run. If no report matches, return `current`.
+    `current` is the node's explanation as of now, and `reported` contains what steps reported earlier. A step's report
+    is returned if it gives the same reasons, because it also has the time and the run. Otherwise, `current` is
+    returned.
     """
     reasons = format_clause(current["message"]).partition(": ")[2]
     return next(
@@ -859,10 +885,11 @@ def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefus
 def _list_recent_refusals(
     core: CoalitionCore, concerns: Callable[[RefusalRequest], bool], since: int = 0
 ) -> list[BridgeRefusal]:
-    """Return the most recent reported refusals that satisfy `concerns` and occurred after `since`.
+    """Return the most recent refusals that steps reported to the node after the time `since`.
 
-    `since` is typically the time of an asset's latest version. A refused copy is also included if it occurred exactly
-    at `since`, because that refusal usually follows the version within the same second.
+    Only refusals for which the predicate `concerns` is true are included. `since` is typically the time of an asset's
+    latest version. A refusal to copy a version to a partner usually follows within the same second, so such a refusal
+    is also included if it occurred exactly at `since`.
     """
     refusals = [
         (at, report)

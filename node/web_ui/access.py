@@ -2,12 +2,12 @@
 
 It also sets the session cookie and the security headers.
 
-A page from another origin can make the browser send requests to this server, either under that page's own origin or
-under a host name that it has resolved to this machine. The `Host` and `Origin` headers and the fetch metadata reveal
-such requests, and they are rejected before they reach the application.
+A malicious page can make the browser send requests to this server, either as cross-origin requests or through DNS
+rebinding. The `Host`, `Origin`, and `Sec-Fetch-*` headers reveal such requests, and the middleware rejects them before
+they reach the application.
 
-A browser reaches the web UI at a loopback address, or through a proxy at the single address in the settings. The proxy
-must forward the `Host` header. Headers added by a proxy are never read.
+A browser reaches the web UI either at a loopback address or through a proxy, whose address must be in the node's
+settings. The proxy must forward the `Host` header. Headers added by a proxy are never read.
 
 Clients other than browsers can reach only the login routes and the static files. Everything else requires a session.
 """
@@ -117,7 +117,8 @@ class WebUiAccessMiddleware:
     Args:
         port: The web UI's port. It is included in the cookie's name, because cookies are scoped to a host and not a
             port.
-        count: Called for every request with the role `page` and the response status.
+        count: A metrics callback that is called for every request. It receives the label `"page"` and the response
+            status.
         public: The origin at which a proxy serves the web UI, or an empty string if there is no proxy.
     """
 
@@ -261,8 +262,9 @@ def _parse_cookie_values(header: str, cookie_name: str) -> list[str]:
 def _is_from_own_origin(scope: Scope, own_origin: str) -> bool:
     """Check whether a request comes from the web UI itself or from a user who typed its address.
 
-    Browsers send `Origin` with every request that can change state, and mark every request as same-origin or not.
-    Another port on this machine is a different origin but the same site.
+    The check relies on two headers. Browsers send `Origin` with every request that can change state, and
+    `Sec-Fetch-Site` says whether a request is same-origin. Same-site isn't enough, because another port on this machine
+    counts as the same site.
     """
     if (scope["method"], scope["path"]) == ("GET", REDIRECT_PATH):
         # The login provider redirects the browser here. The response is a static file that contains no secrets.

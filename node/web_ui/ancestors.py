@@ -75,9 +75,9 @@ def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
 
 
 def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
-    """Yield an `(evidence, column)` pair for each column that a version's permit doesn't allow.
+    """Yield a `(label, column)` pair for each column that a version's permit doesn't allow.
 
-    The evidence is a label for what the version's record shows about the column.
+    The label, such as `withheld` or `absent`, says what the version's record shows about that column.
     """
     withheld, not_allowed = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
@@ -90,7 +90,11 @@ def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, s
 
 
 def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
-    """Group the columns that permits don't allow by their evidence label and whether it applies to all versions."""
+    """Group the columns that are not allowed in an asset's versions, for display.
+
+    Columns are grouped by two properties: what the records show about the column (such as `withheld` or `absent`), and
+    whether that is true of every version.
+    """
     counts = Counter(pair for version in group for pair in dict.fromkeys(_iter_withholding_evidence(version)))
     columns: dict[tuple[str, bool], list[str]] = {}
     for (evidence, column), count in counts.items():

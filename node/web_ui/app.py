@@ -1,7 +1,8 @@
 """The web UI's routes, its static files, and the loopback server that browsers connect to.
 
-The routes show views of the core and accept records that a person has signed with their own key. A session can have the
-node sign an audit report but nothing else, and a session's role grants no authority over decisions.
+The routes display the node's state, and accept records that a person has signed with their own key. The only thing that
+a logged-in browser can make the node sign is an audit report. Logging in grants no authority over decisions, whatever
+the session's role.
 """
 
 from __future__ import annotations
@@ -389,7 +390,11 @@ def _build_agent_routes(coalition: WebUiCoalition) -> OperationGroup:
 def _build_user_routes(
     coalition: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
 ) -> OperationGroup:
-    """Return the routes for a user's key credentials and approvals, their signed records, and the event stream."""
+    """Return the three web UI routes that serve the logged-in user.
+
+    One lists the credentials and approvals for the user's key, one accepts a record that the user signed, and one
+    streams change events.
+    """
     router = OperationGroup(prefix="/api")
     service, core = coalition.service, coalition.service.core
 

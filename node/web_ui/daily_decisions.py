@@ -73,9 +73,10 @@ class DailyDecisionCounter:
             remaining -= read_count
 
     def build_chart_data(self, core: CoalitionCore) -> Json:
-        """Return one row of counts per day, and the time from which the counts of restricted permits are complete.
+        """Return the chart's data: one row of decision counts per day, and the time `parts_since`.
 
-        That time is 0 if the permits of all days have been read.
+        Restricted permits are counted only once they have been read, so their counts are complete only from
+        `parts_since` onward. It is 0 if the permits of all days have been read.
         """
         counts, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
         days = range(last - CHART_DAYS + 1, last + 1)

@@ -67,7 +67,8 @@ class OverviewBuilder:
     ) -> dict[str, Any]:
         """Return the overview page's data, recomputing it if the cached copy is stale.
 
-        `coalitions` pairs each coalition's service with what its transport knows about other nodes.
+        `coalitions` has one pair for each coalition: the service that runs it, and the state of its connections to
+        other nodes.
         """
         requested_at, first = trio.current_time(), coalitions[0][0]
         async with self._lock:

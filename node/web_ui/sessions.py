@@ -3,9 +3,9 @@
 A session lets a browser read the web UI's data and submit records that a person has signed with their own key. A
 session doesn't sign any record, and grants no authority over decisions.
 
-Each session has two secrets: a cookie, which scripts can't read, and a key, which the web UI stores under its own
-origin. A browser sends a cookie to every port on a host, so another program on this machine may see the cookie, but it
-never sees the key.
+Each session has two secrets. One is a cookie, which scripts can't read. The other is a session key, which the browser
+stores for the web UI's origin only. Browsers send cookies to every port on a host, so another program on this machine
+may see the cookie. That program never sees the session key.
 """
 
 from __future__ import annotations

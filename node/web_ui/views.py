@@ -55,15 +55,15 @@ _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", 
 def build_waiting_view(core: CoalitionCore, public_key: str) -> Json:
     """Return everything that is waiting in any of the node's coalitions, with the meaning of each reason code.
 
-    If an intent needs an approval, its row says whether it is waiting for the user with `public_key`, meaning that
-    their approval would help and they haven't declined. The row also says whether the user can sign a launch ticket for
-    the waiting run. `count` is the total number of waiting items.
+    For an intent that needs an approval, the row says whether the current user should act. That is the case if the
+    user's approval would help and the user hasn't declined. The row also says whether the user can sign a launch ticket
+    for the waiting run. The response's `count` field is the total number of waiting items.
 
-    For the displayed coalition only, the response also lists open proposals for a new epoch, and this organization's
-    invalid versions that haven't been replaced by a newer version.
+    Two more lists cover only the coalition that is being displayed: the open proposals for a new epoch, and this
+    organization's invalid versions that no newer version has replaced.
 
     Args:
-        public_key: The user's public key, or an empty string if the browser has none.
+        public_key: The current user's public key, or an empty string if the browser has none.
 
     Raises:
         `RequestRefusedError`: `form_invalid`.
@@ -250,7 +250,10 @@ def _get_member_and_time(core: CoalitionCore) -> dict[str, Any]:
 
 
 def describe_codes(value: Any) -> dict[str, Json]:
-    """Return the documentation for each built-in reason code in a view, with one entry per family of the code."""
+    """Return the documentation for each built-in reason code that appears in a web UI response.
+
+    A code can be used in several roles, such as a cause or an obligation, and has one entry for each role (`family`).
+    """
     codes = {code for code in _iter_codes(value) if code in load_catalog()}
     return {
         code: [
@@ -270,7 +273,10 @@ def describe_codes(value: Any) -> dict[str, Json]:
 
 
 def _iter_codes(value: Any) -> Iterable[str]:
-    """Yield every reason code in a view: those of causes, needs, obligations, stopped steps, and declined votes."""
+    """Yield every reason code that appears anywhere in a web UI response.
+
+    The codes come from causes, unmet requirements, obligations, stopped steps, and members that declined to vote.
+    """
     if isinstance(value, Mapping):
         fields = cast("Mapping[str, Any]", value)
         if isinstance(fields.get("code"), str):

@@ -33,8 +33,8 @@ class Checkpoint(CanonicalStruct, frozen=True):
 class Cosignature(CanonicalStruct, frozen=True):
     """A witness node's confirmation that a log was only appended to, up to a given checkpoint.
 
-    The header's subject identifies the checkpoint. `signature` is a C2SP cosignature/v1 signature over the checkpoint's
-    text, and its timestamp is the header's `at`.
+    The `subject` field of the record's header identifies the checkpoint. `signature` signs the checkpoint's text in the
+    C2SP cosignature/v1 format, with the header's `at` field as the timestamp.
     """
 
     salt: Salt
@@ -46,8 +46,8 @@ class Cosignature(CanonicalStruct, frozen=True):
 class MisbehaviorProof(CanonicalStruct, frozen=True):
     """Proof that an author contradicted itself, consisting of two complete records that can't both be honest.
 
-    `rule` is `two_votes`, `two_asks`, or `two_actuations`. A verifier doesn't need to trust whoever submitted the
-    proof.
+    `rule` says what the records are: votes (`two_votes`), vote requests (`two_asks`), or materialization records
+    (`two_actuations`). A verifier can check the records directly, without trusting whoever submitted the proof.
     """
 
     salt: Salt

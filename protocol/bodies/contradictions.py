@@ -29,10 +29,10 @@ CONTRADICTION_RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actua
 
 
 def get_version_slot(record: AnyRecord) -> VersionSlot | None:
-    """Return the writer, asset, partition, and generation of a committed materialization record.
+    """Return the slot that a committed version occupies: its writer, asset, partition, and version number.
 
-    Return `None` for any other record. Only one committed materialization record may exist for each such slot. Both
-    voters and bundle verifiers enforce this rule.
+    Return `None` if the record is not a committed materialization record. Only one such record may exist for each slot.
+    Both voters and bundle verifiers enforce this rule.
     """
     body = record.body
     if not isinstance(body, MaterializationRecord) or record.header.outcome != "promoted":
@@ -43,7 +43,8 @@ def get_version_slot(record: AnyRecord) -> VersionSlot | None:
 def get_voting_round(record: AnyRecord) -> VotingRound | None:
     """Return the voting round that a vote or vote request belongs to, or `None` for any other record.
 
-    For a given intent and time `t`, a key may sign only one vote request, and only one vote in each scope.
+    A round is identified by the intent and the time of the vote request. In each round, a key may sign only one vote
+    request, and only one vote per coalition (`scope`).
     """
     match record.body:
         case Vote() as vote:
@@ -55,24 +56,29 @@ def get_voting_round(record: AnyRecord) -> VotingRound | None:
 
 
 def get_round_or_slot(record: AnyRecord) -> Hashable | None:
-    """Return the record's voting round or version slot, or `None` if it has neither.
+    """Return a value that no two records from one author may share, or `None` if the record has no such value.
 
-    An author may sign only one record for each round or slot.
+    For a vote or vote request, the value is the voting round. For a committed version, it is the writer, asset,
+    partition, and version number.
     """
     return get_voting_round(record) or get_version_slot(record)
 
 
 def are_contradictory(first: AnyRecord, second: AnyRecord) -> bool:
-    """Check whether two verified records are different but occupy the same voting round or version slot.
+    """Check whether two verified records contradict each other, so that they can't both be honest.
 
-    If they do, they can't both be honest.
+    They do if they are different records from one author for the same voting round, or for the same version number of
+    an asset partition.
     """
     round_or_slot = get_round_or_slot(first)
     return round_or_slot is not None and round_or_slot == get_round_or_slot(second) and first.id != second.id
 
 
 def get_contradiction_rule(record: AnyRecord) -> str:
-    """Return the name of the contradiction rule for this record's kind, or an empty string if there is none."""
+    """Return the name for a contradiction between two records of this record's kind, such as `two_votes`.
+
+    Return an empty string if records of this kind can't contradict each other.
+    """
     return next((rule for rule, kind in CONTRADICTION_RULES.items() if kind == record.header.kind), "")
 
 

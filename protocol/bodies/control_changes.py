@@ -1,7 +1,8 @@
-"""Identifies the records in which a node reports a new log, lost records, audit mode, or pruning.
+"""Identifies control changes, which are records of events that affect the auditing of a node.
 
-These events are called control changes. Each is an `observation` record that is stored only in the node's own log. The
-record's subject is a hash of its claim, so a reader can recognize a control change from the header alone.
+The events are starting a new log, losing records, changing audit mode, and pruning. Each is a record of kind
+`observation` that is stored only in the node's own log. The header's `subject` field contains a hash of the event type
+(`claim`), so a reader can recognize a control change from the header alone.
 
 Spec: docs/spec/logs.md section 5.
 """

@@ -1,6 +1,8 @@
-"""Records and describes whether Comity applied a permit to a database table or only checked the table.
+"""Records how a permit was enforced on a database table, and describes this to users.
 
-The distinction is stored in the table's media type, which also specifies the SQL dialect of the table's digest.
+Either Comity applied the permit to the table, or another program wrote the table and Comity only checked it. The
+distinction is stored in the media type of the table's version. The media type also specifies the SQL dialect in which
+the table's digest was computed.
 
 Spec: docs/spec/table.md section 6.
 """
@@ -72,8 +74,8 @@ def summarize_enforcement(
     All code that displays withheld columns uses this function.
 
     Args:
-        disallowed: the columns that the version's permit doesn't allow. They are reported as withheld unless the record
-            has more specific information.
+        disallowed: the columns that the version's permit doesn't allow. They are reported as withheld, unless the
+            version's record shows which columns were actually removed.
     """
     withheld, details = summarize_content_enforcement(version.content, disallowed)
     if VIEW_SUFFIX in version.content.media_type:
@@ -92,9 +94,10 @@ def summarize_enforcement(
 def summarize_content_enforcement(
     content: Content, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
-    """Return a version's withheld columns and enforcement details, using only its content metadata.
+    """Return a version's withheld columns and how its permit was enforced, using only its `content` field.
 
-    This is a less precise variant of `summarize_enforcement`. Audit reports up to format 5 use only this information.
+    This is less precise than `summarize_enforcement`, which reads the whole materialization record. Audit reports in
+    format version 5 or earlier use this variant.
     """
     enforcement, dialect = (
         get_enforcement_mode(content.media_type),

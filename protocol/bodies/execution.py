@@ -64,8 +64,8 @@ def _require_ascending(name: str, ids: tuple[bytes, ...]) -> None:
 class OutputPartition(CanonicalStruct, frozen=True):
     """One partition that a step intends to write, with its next version number and the version it replaces.
 
-    `inputs` lists the materialization records that this partition reads in addition to the inputs of its
-    `PartitionGroup`.
+    `inputs` lists the input versions that are specific to this partition. Inputs that all partitions share are listed
+    in the enclosing `PartitionGroup`.
     """
 
     generation: Natural
@@ -75,11 +75,12 @@ class OutputPartition(CanonicalStruct, frozen=True):
 
 
 class ColumnAnnotation(CanonicalStruct, frozen=True):
-    """The requester's declaration of an output column's additional classes and source columns.
+    """The requester's declaration of an output column's extra classes, and of the columns that it derives from.
 
-    An annotation can add classes to the column but can't remove any. `copy_of` lists the input columns whose values the
-    step found in this column. An obligation that replaces the values of one of those columns also applies to this
-    column.
+    An annotation can add classes to the output column but can't remove any.
+
+    `copy_of` lists the input columns whose values the step detected in the output column. If a policy masks one of
+    those input columns, the output column is masked too.
     """
 
     name: ColumnName
@@ -89,22 +90,25 @@ class ColumnAnnotation(CanonicalStruct, frozen=True):
 
 
 class VouchedState(CanonicalStruct, frozen=True):
-    """The governance state of versions in a recognized coalition, using its names for owners and classes."""
+    """The owners, classes, and other facts about versions that come from a recognized coalition.
+
+    Owners and classes have the names that the source coalition uses.
+    """
 
     coalition: Digest
     state: GovernanceState
 
 
 class Crossing(CanonicalStruct, frozen=True):
-    """A cross-coalition input: input data whose records exist only in another of the writer's coalitions.
+    """An input that crosses from another of the writer's coalitions, so this coalition has no records of it.
 
     Attributes:
-        origin: an identifier of the input versions that only the writer can resolve.
-        state: the versions' governance state, as claimed by the writer.
-        asset: the asset's name. It is present if the writer produces the data and a policy of this coalition covers
-            that name.
+        origin: an opaque ID for the input versions. Only the writer can resolve it.
+        state: the owners, classes, and restrictions of those versions, as claimed by the writer.
+        asset: the input asset's name. It is present only if the writer produces that asset and a policy of this
+            coalition covers the name.
         marked: whether the versions are tainted, because something that they were derived from was invalidated.
-        vouched: the state that a recognized coalition is expected to confirm in a voucher.
+        vouched: the owners, classes, and restrictions that the source coalition is expected to confirm in a voucher.
     """
 
     origin: Digest
@@ -115,7 +119,7 @@ class Crossing(CanonicalStruct, frozen=True):
 
 
 class PartitionGroup(CanonicalStruct, frozen=True):
-    """Partitions of one asset that have the same governance facts, and so are evaluated together.
+    """A set of one asset's partitions in an intent that are alike, and so are evaluated together.
 
     Attributes:
         columns: the declared output columns. Empty if the output is not a table.
@@ -123,11 +127,11 @@ class PartitionGroup(CanonicalStruct, frozen=True):
         reversible: whether the write can be undone.
         external_effect: whether the step also has an irreversible external effect, such as sending a message or a
             payment.
-        parents: the indices of earlier groups in the same intent. The versions that the step writes for those groups
-            are also inputs of this group.
-        source: the digest of the code that produces the asset, which is the digest that code reviews refer to.
-        listed: whether `columns` is an export's allowlist. If so, the output has only those columns (compared
-            case-insensitively), and no columns if the list is empty.
+        parents: the other outputs of the same step that this group is derived from. They are given as the indices of
+            earlier groups in the intent.
+        source: the digest of the code that produces the asset. Code reviews refer to this digest.
+        listed: whether `columns` is an export's allowlist. If so, the output may have only those columns (compared
+            case-insensitively), so an empty list allows no columns.
     """
 
     asset: AssetId
@@ -168,8 +172,8 @@ class PartitionGroup(CanonicalStruct, frozen=True):
 class CodeReference(CanonicalStruct, frozen=True):
     """A reference to the code that a step will run.
 
-    `authors` and `reviewers` are used only before the fourth edition of the evaluation rules, and nodes leave them
-    empty.
+    `authors` and `reviewers` are legacy fields that nodes leave empty. The evaluation rules stopped using them in their
+    fourth version (edition).
     """
 
     digest: Digest
@@ -237,9 +241,12 @@ class LaunchTicket(CanonicalStruct, frozen=True):
 class Observation(CanonicalStruct, frozen=True):
     """A signed statement of fact, such as a check result, an approval, a dispute, or other supporting evidence.
 
-    The header's subject identifies the records that the observation is about, and the header's outcome is the result.
-    `shown` is the digest of the text that an approver saw. `weight` is only the author's suggestion, because the policy
-    decides how much weight the observation adds to an intent.
+    In the record's header, `subject` lists the records that the statement is about, and `outcome` is the result.
+
+    Attributes:
+        shown: the digest of the text that an approver saw.
+        weight: how much the author suggests adding to an intent's weight, a score for how well the intent is supported.
+            The policy decides the actual amount.
     """
 
     salt: Salt
@@ -278,8 +285,11 @@ class ContextMeasurement(CanonicalStruct, frozen=True):
 class Attestation(CanonicalStruct, frozen=True):
     """Evidence about the environment in which a step runs, bound to one intent (RFC 9334, section 8.1).
 
-    `binding` is a digest that ties the evidence to the intent, node key, context key, measurement, and challenges.
-    `blob` is the encoded hardware evidence (`HardwareEvidence`), and `type` specifies its kind.
+    Attributes:
+        binding: a digest that prevents the evidence from being reused. It covers the intent, the node's key, the
+            environment's key, the measurements of the code, and the members' challenges (nonces).
+        blob: the encoded `HardwareEvidence`.
+        type: the kind of evidence, such as `tpm2`.
     """
 
     salt: Salt
@@ -295,10 +305,11 @@ class Attestation(CanonicalStruct, frozen=True):
 
 
 class Appraisal(CanonicalStruct, frozen=True):
-    """A member's verdict on attestation evidence (RFC 9334, section 8.4), modeled on an EAR result.
+    """A member's verdict on attestation evidence (RFC 9334, section 8.4).
 
-    `claims` contains the entries of the AR4SI trustworthiness vector, such as `executables` and `hardware`, with values
-    from -128 to 127. The header's outcome summarizes the claims, and the header's subject identifies the evidence.
+    The format is modeled on the IETF's EAT Attestation Result (EAR). `claims` rates aspects of the machine, such as
+    `executables` and `hardware`, from -128 to 127, as in the IETF's AR4SI trustworthiness vector. In the record's
+    header, `outcome` summarizes the ratings, and `subject` identifies the evidence.
     """
 
     salt: Salt
@@ -315,9 +326,11 @@ class Appraisal(CanonicalStruct, frozen=True):
 class Challenge(CanonicalStruct, frozen=True):
     """A member's random nonce, which attestation evidence includes to prove that it wasn't prepared in advance.
 
-    A challenge makes evidence count as fresh for one minute. In a challenge for a TPM, `wrapped` contains a secret, and
-    `nonce` is the secret's digest. `tpm` identifies an endorsement certificate and an attestation key, and only a TPM
-    that has both keys can unwrap the secret.
+    A challenge makes evidence count as fresh for one minute.
+
+    A challenge can be addressed to a specific TPM. In that case, `wrapped` contains an encrypted secret, and `nonce` is
+    the secret's digest. `tpm` identifies the TPM's endorsement key (by its certificate) and its attestation key. Only a
+    TPM that has both keys can decrypt the secret.
     """
 
     salt: Salt
@@ -328,17 +341,20 @@ class Challenge(CanonicalStruct, frozen=True):
 
 
 class ScopeEpoch(CanonicalStruct, frozen=True):
-    """A voting scope, paired with the epoch that is in force in that scope."""
+    """A group of voters (a scope), paired with the epoch under which that group votes.
+
+    Currently, the only scope is the whole coalition.
+    """
 
     scope: Digest
     epoch: Digest
 
 
 class VoteRequest(CanonicalStruct, frozen=True):
-    """A request that members vote on an intent at a given time, under given epochs, and on given evidence.
+    """A request that members vote on an intent. It fixes the time, epochs, and evidence that they must use.
 
-    `relied` contains the sorted IDs of all supporting records that the requester depends on. If `lineage` is true, the
-    requester also depends on the lineage of all of the intent's inputs, without listing those records.
+    `relied` contains the sorted IDs of the supporting records, such as approvals, that voters should consider. If
+    `lineage` is true, voters also consider the lineage of all of the intent's inputs, whose records are not listed.
     """
 
     salt: Salt
@@ -354,11 +370,15 @@ class VoteRequest(CanonicalStruct, frozen=True):
 
 
 class GroupEvaluation(CanonicalStruct, frozen=True):
-    """A voter's evaluation of one partition group in an intent.
+    """A voter's evaluation of one output of an intent (a group of one asset's partitions).
 
-    `state` is the governance state that the output will have, and `weight` is the weight of the intent. Both depend
-    only on the vote request, so honest voters compute byte-identical values. `live` lists the owners whose supporting
-    votes a permit requires, based on all of the records that this voter has.
+    `state` and `weight` depend only on the vote request, so honest voters compute byte-identical values. `live` can
+    also depend on other records that the voter has.
+
+    Attributes:
+        state: the owners, classes, and restrictions that the output will have.
+        weight: a score for how well the intent is supported. Policies can require a minimum.
+        live: the owners who must vote in favor before a permit can be issued.
     """
 
     outcome: Outcome
@@ -370,8 +390,10 @@ class GroupEvaluation(CanonicalStruct, frozen=True):
 class Vote(CanonicalStruct, frozen=True):
     """One organization's evaluation of one vote request.
 
-    `judgements` contains one evaluation for each partition group, in the intent's order. `adverse` lists the adverse
-    records, such as revocations, that counted against the intent. `working` is the digest of the full evaluation trace.
+    Attributes:
+        judgements: one evaluation for each output (`PartitionGroup`) of the intent, in the intent's order.
+        adverse: the IDs of the records that counted against the intent, such as revocations.
+        working: the digest of the full evaluation trace.
     """
 
     salt: Salt
@@ -394,10 +416,14 @@ class Vote(CanonicalStruct, frozen=True):
 
 
 class Claim(CanonicalStruct, frozen=True):
-    """The part of a permit that applies to one partition group of the intent.
+    """The part of a permit that authorizes one output of the intent (a group of one asset's partitions).
 
-    `index` is the group's position in the intent. `mode`, `extent`, and `obligations` specify what is allowed, and
-    `state` is the governance state of the output.
+    Attributes:
+        index: the output's position in the intent.
+        mode: the outcome, which is *execute* or *restrict*.
+        extent: the partitions and columns that may be written.
+        obligations: the transformations that are required.
+        state: the owners, classes, and restrictions that the output will have.
     """
 
     index: Annotated[int, msgspec.Meta(ge=0, lt=PARTITION_GROUPS_MAX)]
@@ -414,8 +440,8 @@ class Claim(CanonicalStruct, frozen=True):
 class Permit(CanonicalStruct, frozen=True):
     """A coalition's authorization for an intent, backed by the IDs of at least a quorum of votes.
 
-    Each claim authorizes one partition group, and every listed vote supports all of the claims. A group without a claim
-    is not permitted. `expires` is the earliest expiry among the votes.
+    `claims` has one entry for each output that is authorized, and an output without an entry is not permitted. Every
+    listed vote must allow everything in `claims`. `expires` is the earliest expiry among the votes.
     """
 
     salt: Salt
@@ -473,10 +499,14 @@ class Start(CanonicalStruct, frozen=True):
 class Content(CanonicalStruct, frozen=True):
     """Metadata about the content of an asset version, including its digest and size.
 
-    `bound_by` specifies what `digest` covers: `None` for the raw bytes, `table` for a table regardless of its storage
-    format, and `value` for any other value. If it is `nothing`, the content was not hashed, and `digest` is the digest
-    of empty input. If `salted` is true, computing `digest` requires both the bytes and their salt (see
-    `protocol/exchange/sealing.py`).
+    `bound_by` specifies what was hashed to get `digest`:
+
+    - `None`: the raw bytes.
+    - `table`: a table's contents, regardless of storage format.
+    - `value`: a value that is not a table.
+    - `nothing`: the content was not hashed, and `digest` is the digest of empty input.
+
+    If `salted` is true, computing `digest` requires a salt as well as the bytes (see `protocol/exchange/sealing.py`).
     """
 
     digest: Digest
@@ -507,19 +537,19 @@ class Metering(CanonicalStruct, frozen=True):
 class MaterializationRecord(CanonicalStruct, frozen=True):
     """The signed result of writing one output. Downstream steps reference this record as their input.
 
-    The header's outcome is the status of the output: `staged`, `promoted` (committed), `rolled_back`, or `quarantined`.
-    The data's governance state is also in the header, so it survives if the body is erased.
+    The `outcome` field of the record's header is the status of the output: `staged`, `promoted` (committed),
+    `rolled_back`, or `quarantined`. The data's owners, classes, and restrictions are also in the header, so they
+    survive if the record's body is erased.
 
     Attributes:
         content: metadata about the plaintext content, even if the version is sealed.
-        subjects: the digest of an index of the people about whom the data contains decisions. Only the writer has the
-            index, and evaluation never reads it.
-        signature: at tier 2 and above, the execution context key's signature over the content.
+        subjects: for data that contains decisions about people, the digest of an index of those people. Only the writer
+            has the index, and voters never read it.
+        signature: at tier 2 and above, a signature over the content by the attested environment in which the step ran.
         seal: if the version is sealed, the identifier of the key that it was encrypted with.
-        returned: the number of columns in the version plus the number that Comity removed from the step's table, if
-            known.
-        withheld: the names of some of the removed columns.
-        shared: the Parquet file that is sent to partners. Evaluation never reads this field.
+        returned: how many columns the step's table had before Comity removed any, if known.
+        withheld: the names of the removed columns. The list may be incomplete.
+        shared: the Parquet file that is sent to partners. Voters never read this field.
     """
 
     salt: Salt
@@ -555,12 +585,14 @@ class Verification(CanonicalStruct, frozen=True):
 
 
 class Transition(CanonicalStruct, frozen=True):
-    """An owner's statement that waives its ownership of outputs, or allows a lower tier or a transfer.
+    """A statement in which an owner relaxes its control over outputs that are derived from its data.
 
-    A transition applies to outputs of `asset` that are produced for `purpose`, or for any purpose if `purpose` is
-    empty. Type `release` removes the author from the owners of those outputs. Type `trust` allows the author's data to
-    flow into them if the step runs at tier `tier_to` or above. Type `cross` allows the data to be transferred to the
-    coalition `to`.
+    It applies to the outputs that match the pattern `asset` and are produced for `purpose`. An empty `purpose` matches
+    every purpose. `type` specifies the effect:
+
+    - `release`: the signer is no longer an owner of those outputs.
+    - `trust`: the signer's data may flow into those outputs if the step runs at the trust tier `tier_to` or above.
+    - `cross`: the data may be transferred to the coalition `to`.
     """
 
     salt: Salt
@@ -575,12 +607,16 @@ class Transition(CanonicalStruct, frozen=True):
 
 
 class ShareRelease(CanonicalStruct, frozen=True):
-    """A record that the writer's node released the decryption keys for some versions of one sealed asset.
+    """A record that the writer's node handed out the decryption keys for some versions of one sealed asset.
 
-    The record is fsynced before the keys are sent. Under a permit, `to` is the requester of the intent. If `role` is
-    `look`, `to` is the person who views the data. If `role` is `check`, `to` is the node, and `worker` identifies the
-    worker token that made the request, if any. If `files` is true, the node released the files of a shared asset to the
-    permit's member instead of keys.
+    The record is fsynced before the keys are sent. `to` identifies who received them:
+
+    - For keys that were requested under a permit, it is the requester of the intent.
+    - If `role` is `look`, it is the person who views the data.
+    - If `role` is `check`, it is the node. `worker` then identifies the worker token that made the request, if any.
+
+    If `files` is true, the record is about a shared asset instead. The node sent the asset's files, not keys, to the
+    member that holds the permit.
     """
 
     salt: Salt

@@ -92,13 +92,14 @@ class Epoch(CanonicalStruct, frozen=True):
     Attributes:
         certificate: how the members agreed on this epoch. `unanimous` means that every member of this epoch and of the
             previous epoch signed it. `ballot` means that a quorum of the previous epoch's members signed it, and that
-            their nodes chose it in a ballot.
-        taxonomy: the digest of the taxonomy record's body. It can't be a record ID, because that record references the
-            first epoch, which would create a cycle.
+            their nodes then chose it in a two-phase vote (a ballot).
+        taxonomy: the digest of the taxonomy record's body. The record's ID can't be used, because the record references
+            the first epoch, which would create a cycle.
         policies: the digests of the policy records' bodies, which are used instead of record IDs for the same reason.
-        quorum: if set, raises the number of required votes above floor(2n/3)+1.
-        ballot_keys: the keys for ballots on the next epoch, one per member in the order of `members`. If it is empty,
-            the next epoch must be unanimous.
+        quorum: if set, the number of required votes. It can only raise the default, which is floor(2n/3)+1 for n
+            members.
+        ballot_keys: the keys with which the members vote on the next epoch, in the order of `members`. If there are
+            none, the next epoch must be unanimous.
     """
 
     salt: Salt
@@ -146,8 +147,11 @@ class NodeCertificate(CanonicalStruct, frozen=True):
 class AuthorityClass(CanonicalStruct, frozen=True):
     """An authority class (a role that credentials can grant), as published in the taxonomy.
 
-    `weight` is the weight that this class alone gives to an intent. `issuers` lists the members that may issue the
-    first credential of a chain for this class. If it is empty, every member may.
+    Attributes:
+        weight: how much this class contributes to an intent's weight, which is a score for how well the intent is
+            supported.
+        issuers: the members that may grant this class directly, as opposed to by delegation. If it is empty, every
+            member may.
     """
 
     name: ClassName
@@ -178,16 +182,17 @@ _ColumnClasses: TypeAlias = Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_
 class Export(CanonicalStruct, frozen=True):
     """The columns that an exported asset may contain. All names are compared case-insensitively.
 
-    `plain`, `personal`, `replaced`, and `replaced_classes` specify columns that are exported even though they have a
-    class. The restricting rules whose IDs are in `lifts` don't apply to those columns.
+    A column that has a class can be exported through one of four exceptions: `plain`, `personal`, `replaced`, or
+    `replaced_classes`.
 
     Attributes:
         any_column: whether the asset may contain any column, instead of only those in `columns`.
-        plain: columns that lose their classes.
-        personal: columns that get the class `personal`.
-        replaced: columns whose values a rule replaces.
-        replaced_classes: column classes whose values a rule replaces.
-        withheld: columns that someone deliberately left off the allowlist. Evaluation never reads this field.
+        plain: columns that are exported without their classes.
+        personal: columns that are exported with the class `personal`.
+        replaced: columns that are exported after a rule has replaced their values, for example by masking.
+        replaced_classes: like `replaced`, but for all columns of the given classes.
+        lifts: the IDs of the restricting rules that don't apply to the columns in the four exceptions.
+        withheld: columns that someone deliberately left off the allowlist. Voters never read this field.
     """
 
     any_column: bool
@@ -203,18 +208,21 @@ class Export(CanonicalStruct, frozen=True):
 class AssetRule(CanonicalStruct, frozen=True):
     """A policy entry, which assigns classes to the assets that match a pattern.
 
-    Only the first entry that matches an asset applies to it. By default, only the writer may read a version whose
-    content has no digest.
+    Only the first entry that matches an asset applies to it.
+
+    By default, a version whose content wasn't hashed can be read only by its writer. `unbound` and `bound` change this.
+
+    The evaluation rules are versioned in editions. `column_classes` requires the fourth edition or later, and `export`
+    requires the sixth or later.
 
     Attributes:
         columns: the asset's known columns. If a step declares no columns, the node declares these in the intent.
         rows_by: the column that partitions the asset's rows.
-        unbound: whether everyone may read versions that have no content digest.
-        bound: whether nobody may read versions that have no content digest.
-        column_classes: classes for columns that the asset may have, implying nothing about its other columns. A name
-            that starts with `*` matches all names that end with the same words. Used from the fourth edition of the
-            evaluation rules onward.
-        export: the columns that may be exported. Used from the sixth edition onward.
+        unbound: whether everyone may read unhashed versions.
+        bound: whether nobody may read unhashed versions.
+        column_classes: classes for columns that the asset may or may not have. Unlike `columns`, this isn't a full list
+            of the asset's columns. A name that starts with `*` matches all names that end with the same words.
+        export: the columns that may be exported.
     """
 
     pattern: AssetPattern
@@ -239,9 +247,9 @@ class AssetRule(CanonicalStruct, frozen=True):
 
 
 class Purpose(CanonicalStruct, frozen=True):
-    """A purpose, with the columns that it needs and the execution modes that it allows.
+    """A purpose, with the columns that it needs and the execution modes (`ways`) that it allows.
 
-    If `ways` is empty, only the `staged` mode is allowed.
+    If `ways` is empty, only the normal execution mode, `staged`, is allowed.
     """
 
     name: Code
@@ -255,9 +263,10 @@ class Release(CanonicalStruct, frozen=True):
     Attributes:
         data_class: the data class, which also covers its subclasses.
         recipients: the members that may receive copies, or `*` for every member.
-        approvals: authority classes. Someone from each class must approve first.
-        each_version: whether each version must be approved separately. If so, `critical` lists this field, so that a
-            node that doesn't support it rejects the policy.
+        approvals: the authority classes whose approval is required. Someone from each class must approve.
+        each_version: whether each version must be approved separately.
+        critical: the fields that a node must support, or else it rejects the policy. It lists `each_version` if that is
+            set.
     """
 
     data_class: ClassName
@@ -274,11 +283,13 @@ class Release(CanonicalStruct, frozen=True):
 
 
 class Recognition(CanonicalStruct, frozen=True):
-    """Another coalition whose vouchers this coalition accepts.
+    """A policy's declaration that this coalition accepts the vouchers of another coalition.
 
-    The first five fields come from the other coalition's roots. `classes` maps its data classes and column classes to
-    this coalition's classes. `tier` is the highest tier that rules see for its data. The recognition expires at
-    `not_after`, or never if that is 0.
+    Attributes:
+        coalition, epoch_number, epoch, name, made: the other coalition's identity, copied from its roots file.
+        classes: a mapping from the other coalition's data classes and column classes to this coalition's classes.
+        tier: the highest trust tier that this coalition's rules assign to the other coalition's data.
+        not_after: when the recognition expires, or 0 if it never does.
     """
 
     coalition: Digest
@@ -294,20 +305,20 @@ class Recognition(CanonicalStruct, frozen=True):
 class Policy(CanonicalStruct, frozen=True):
     """A policy record, containing Cedar rules and the asset classification that they refer to.
 
-    `critical` lists each of `sealed`, `recognises`, `tables`, `closed`, and `column_classes` that is not empty. It also
-    lists `closed` if any entry has an `export`. As a result, a node that doesn't support one of these fields rejects
-    the policy.
+    A node rejects a policy if it doesn't support a field that is listed in `critical`. The fields `sealed`,
+    `recognises`, `tables`, `closed`, and `column_classes` are listed there whenever they are not empty. `closed` is
+    also listed if any policy entry has an export allowlist.
 
     Attributes:
-        observers: members whose failed checks also count against assets of other members.
-        weight_min: the weight that an intent must reach.
+        observers: members whose reports of failed checks also count against other members' assets.
+        weight_min: the minimum weight of an intent. The weight is a score for how well the intent is supported.
         observation_weight: the weight that each other member adds by reporting favorably on the intent or its inputs.
-        sentences: explanations of the rules for the people whom they affect, keyed by `@id`.
+        sentences: explanations of the rules for the people whom they affect, keyed by the rule's `@id`.
         releases: who may receive copies of which data. If it is empty, the policy says nothing about copies.
         sealed: the data classes whose versions are encrypted.
         recognises: the coalitions whose vouchers are accepted.
         tables: the table definitions for pooled queries.
-        closed: the data classes whose entries all have an `export`.
+        closed: the data classes that are deny-by-default. Every entry with such a class has an export allowlist.
         column_classes: column classes that apply to every entry.
     """
 
@@ -352,7 +363,10 @@ class Policy(CanonicalStruct, frozen=True):
 
 
 class Consent(CanonicalStruct, frozen=True):
-    """An owner's consent setting for one data class, where `*` means every class that has no other setting."""
+    """An owner's consent setting for one data class.
+
+    If `data_class` is `*`, the setting applies to every class that has no setting of its own.
+    """
 
     data_class: ShortText
     mode: Literal["live", "standing"]
@@ -376,17 +390,17 @@ class OwnerPolicy(CanonicalStruct, frozen=True):
 
 
 class Credential(CanonicalStruct, frozen=True):
-    """A grant of authority classes and actions to the key of a person, an agent, or a code location.
+    """A grant of authority classes and actions to the key of a person, an agent, or an automated job.
 
-    Credentials form a chain from the taxonomy to the subject, and each link can only narrow the fields of its parent.
-    An organization key signs the first link. Each later link is signed by the key of its parent, which the header's
-    `authority` identifies.
+    Credentials can be delegated, which forms a chain. An organization key signs the first credential, which grants
+    classes from the taxonomy. Each later credential is signed with the key of its parent, and can't allow more than the
+    parent does. The `authority` field of the record's header identifies the parent.
 
     Only the holder's own node enforces `requests_max` and `rows_max`, and it uses the lowest limit in the chain.
 
     Attributes:
-        delegations: the number of additional links that may follow this credential.
-        previous: the earlier credential that this credential continues.
+        delegations: how many more credentials may follow this one in the chain.
+        previous: the earlier credential that this credential succeeds.
         requests_max: the maximum number of queries per day, or 0 for no limit.
         rows_max: the maximum number of rows per query result, or 0 for no limit.
     """
@@ -412,10 +426,13 @@ class Credential(CanonicalStruct, frozen=True):
 
 
 class Revocation(CanonicalStruct, frozen=True):
-    """A revocation of the record that the header's subject identifies.
+    """A revocation of a record, such as a credential. The header's `subject` field identifies that record.
 
-    It takes effect for each voter as soon as that voter receives it, and doesn't cancel work that has already started.
-    `compromised_since` marks additional records as suspect.
+    The revocation takes effect for each voter as soon as that voter receives it, and doesn't cancel work that has
+    already started.
+
+    If a key was compromised, `compromised_since` is the time from which its signatures are in doubt. Records that it
+    signed after that time are marked as suspect.
     """
 
     salt: Salt
@@ -465,10 +482,10 @@ class Comment(CanonicalStruct, frozen=True):
 
 
 class Endorsement(CanonicalStruct, frozen=True):
-    """A hardware vendor's or appraiser's statement about a kind of execution context (RFC 9334, section 8.2).
+    """Data for verifying attestation evidence from one `type` of hardware (RFC 9334, section 8.2).
 
-    It contains the certificates, revocation lists, and firmware status that are used to appraise attestation evidence
-    of the given `type`.
+    The data consists of certificates, revocation lists, and firmware status. It comes from the hardware vendor or from
+    a party that verifies evidence.
     """
 
     salt: Salt
@@ -507,10 +524,10 @@ class ReferenceValues(CanonicalStruct, frozen=True):
 
 
 class Proposal(CanonicalStruct, frozen=True):
-    """A proposal for the epoch that follows `previous`, from the member that leads the ballot.
+    """A leader's proposal in a vote on the epoch that will follow the epoch `previous`.
 
-    This version of Comity never writes proposals. Instead, the leader sends the first `prepare` record, and every
-    member stores all `prepare` records.
+    This record is unused: the current version of Comity never writes it. Instead, the member that leads the vote
+    proposes an epoch by casting the first `prepare` vote, and every member stores all `prepare` votes.
     """
 
     salt: Salt
@@ -522,9 +539,9 @@ class Proposal(CanonicalStruct, frozen=True):
 
 
 class Prepare(CanonicalStruct, frozen=True):
-    """A member's first-phase vote in a ballot on the next epoch. A member may prepare only one epoch per ballot.
+    """A member's first-phase vote in a ballot, which is a two-phase vote on the coalition's next epoch.
 
-    `epoch` is the ID of the epoch's record.
+    `epoch` is the record ID of the epoch that the member supports. A member may support only one epoch per ballot.
     """
 
     salt: Salt
@@ -536,9 +553,10 @@ class Prepare(CanonicalStruct, frozen=True):
 
 
 class Commit(CanonicalStruct, frozen=True):
-    """A member's second-phase vote for the next epoch, sent after it has seen a quorum prepare that epoch.
+    """A member's second-phase vote in a ballot, which is a two-phase vote on the coalition's next epoch.
 
-    After committing, the member no longer votes under the epoch `previous`.
+    A member commits to an epoch after it has seen a quorum of first-phase (`prepare`) votes for that epoch. From then
+    on, the member no longer votes on steps under the outgoing epoch, `previous`.
     """
 
     salt: Salt

@@ -1,10 +1,15 @@
 """Defines decision outcomes (execute, restrict, defer, and refuse) and how they combine.
 
-An outcome specifies what a step may write for one partition group. Outcomes form a lattice and are combined with its
-meet operation, which takes the less permissive kind, the intersection of the extents (the allowed partitions and
-columns), and the union of the obligations. The meet is commutative, associative, and idempotent, so the order in which
-rules, policies, and scopes are evaluated never matters. An outcome *supports* a permit's claim if it allows at
-least as much as the claim.
+An outcome specifies what a step may write for one output. Combining two outcomes gives:
+
+- the less permissive of the two kinds,
+- the partitions and columns that both allow, and
+- the obligations of both.
+
+This operation is the meet of a lattice. It is commutative, associative, and idempotent, so the order in which rules,
+policies, and groups of voters are evaluated never matters.
+
+A vote's outcome *supports* a permit if it allows at least as much as the permit grants for that output.
 
 Spec: docs/spec/outcome.md.
 """
@@ -70,7 +75,8 @@ class Need(ParameterizedCode, frozen=True):
 class Cause(CanonicalStruct, frozen=True):
     """A reason why a step was restricted, deferred, or refused.
 
-    `rule` is the `@id` of the policy rule that applied. It is empty if the cause is a protocol invariant.
+    `rule` is the `@id` of the policy rule that applied. It is empty if the cause comes from one of Comity's built-in
+    checks instead of from a policy.
     """
 
     code: Code
@@ -82,9 +88,10 @@ _EXTENT_EMPTY: Final = Cause(code="extent_empty")
 
 
 class Extent(CanonicalStruct, frozen=True):
-    """A subset of a partition group's partitions and columns, given as indices into the intent's lists.
+    """The part of one output that may be written: a subset of its partitions and of its columns.
 
-    If an extent is permitted, so is every subset of it. If the group declares no columns, its extents have no columns.
+    Partitions and columns are given as indices into the lists that the intent declares for the output. If an extent is
+    permitted, so is every subset of it. If the output declares no columns, its extents have no columns.
     """
 
     items: Ranges = ()
@@ -96,7 +103,7 @@ class Extent(CanonicalStruct, frozen=True):
 
 
 class Outcome(CanonicalStruct, frozen=True):
-    """The decision for one partition group: what the step may write, and why it may not write more."""
+    """The decision for one output of a step: what the step may write, and why it may not write more."""
 
     mode: OutcomeKind
     extent: Extent
@@ -109,13 +116,19 @@ _T = TypeVar("_T", Obligation, Need, Cause)
 
 
 def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
-    """Merge tuples of obligations, needs, or causes, removing duplicates and sorting by canonical encoding."""
+    """Merge tuples of obligations, causes, or needs (requirements that would unblock a deferred step).
+
+    The result has no duplicates, and is sorted by each item's encoded bytes.
+    """
     by_bytes = {encode(reason): reason for group in groups for reason in group}
     return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
 def contains_all_reasons(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
-    """Check whether every obligation, need, or cause in `inner` is also in `outer`."""
+    """Check whether every item in `inner` is also in `outer`.
+
+    The items are obligations, causes, or needs (requirements that would unblock a deferred step).
+    """
     return {encode(reason) for reason in inner} <= {encode(reason) for reason in outer}
 
 
@@ -182,21 +195,28 @@ def is_extent_within(inner: Extent, outer: Extent) -> bool:
 
 
 def is_extent_empty(extent: Extent, full: Extent) -> bool:
-    """Check whether `extent` selects no partitions, or selects no columns although `full` has columns."""
+    """Check whether the allowed part of an output (`extent`) leaves nothing to write.
+
+    That is the case if no partitions are allowed. It is also the case if no columns are allowed although the whole
+    output (`full`) declares columns.
+    """
     return not extent.items or (bool(full.columns) and not extent.columns)
 
 
 def build_execute_outcome(full: Extent) -> Outcome:
-    """Return the most permissive outcome, which allows every partition and column in `full`."""
+    """Return the most permissive outcome, which allows every partition and column of the whole output (`full`)."""
     return Outcome(mode=OutcomeKind.EXECUTE, extent=full)
 
 
 def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
-    """Adjust an outcome's kind so that it is consistent with its extent and obligations.
+    """Adjust an outcome's kind so that it is consistent with what the outcome allows.
 
-    An outcome that allows nothing becomes *refuse* and always gets the cause `extent_empty`, even if it was already
-    refused. Otherwise, the causes would depend on the order in which outcomes are combined. An *execute* outcome that
-    has an obligation, or that allows less than `full`, becomes *restrict*.
+    - An *execute* outcome becomes *restrict* if it has an obligation, or if it allows less than the whole output
+      (`full`).
+    - An outcome that allows nothing becomes *refuse*, and gets the cause `extent_empty`.
+
+    That cause is added even if the outcome was already *refuse*, so that the causes don't depend on the order in which
+    outcomes are combined.
     """
     mode = outcome.mode
     causes = outcome.causes
@@ -212,7 +232,10 @@ def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
 
 
 def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
-    """Return the most permissive outcome that both outcomes allow, with the causes and needs of both."""
+    """Combine two outcomes into one that allows only what both of them allow.
+
+    The result has the causes, obligations, and unmet requirements of both.
+    """
     return normalize_outcome(
         Outcome(
             mode=left.mode if left.mode.rank <= right.mode.rank else right.mode,
@@ -226,11 +249,16 @@ def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
 
 
 def supports_claim(vote_outcome: Outcome, claim: Outcome) -> bool:
-    """Check whether a vote's outcome allows everything that a permit's `claim` grants.
+    """Check whether a vote allows everything that a permit grants for one output.
 
-    The claim must be no more permissive in kind, cover a subset of the vote's partitions and columns, and include all
-    of the vote's obligations. Both outcomes must be at least *restrict*, because a permit never claims less. See
-    docs/spec/decision.md section 5.
+    `claim` is the permit's outcome for that output. It must:
+
+    - be *restrict* or *execute*, because a permit never contains the other kinds,
+    - be of a kind that is no more permissive than the vote's,
+    - cover a subset of the vote's partitions and columns, and
+    - include all of the vote's obligations.
+
+    See docs/spec/decision.md section 5.
     """
     return (
         OutcomeKind.RESTRICT.rank <= claim.mode.rank <= vote_outcome.mode.rank

@@ -1,7 +1,8 @@
-"""Defines the statements that record who wrote and who reviewed code, and the digests that identify the code.
+"""Defines the signed statements about who wrote and who reviewed code, and the digests that identify the code.
 
-An asset's *source* is the code that produces it, as it appears in a checkout. A statement is an observation record
-whose subjects are source digests. It applies to the assets that match a pattern, and always has an expiry.
+A *source digest* is a hash of the code that produces an asset, as the code appears in a checkout. A statement is a
+record of kind `observation` that lists source digests in its header's `subject` field. Each statement applies only to
+the assets that match its pattern, and always has an expiry.
 
 Spec: docs/spec/reviews.md.
 """

@@ -1,8 +1,9 @@
 """Matches column names to classes, allowing for letter case, wildcards, and suffixes added by joins.
 
-A governance state identifies each column by a short hash of its name, called a key, because a name can be longer than a
-whole record header. The rules that propagate classes from inputs to outputs are in
-`attestation/evaluation/inherited_classes.py`.
+A version's column classes are stored in the header of its record. A column name can be longer than a whole header, so
+each column is identified by a short hash of its name, called a key.
+
+The rules that propagate classes from inputs to outputs are in `attestation/evaluation/inherited_classes.py`.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -54,13 +55,14 @@ version.
 
 
 class ClassifiedColumns(CanonicalStruct, frozen=True):
-    """The columns of an asset version that have one particular class.
+    """The columns of an asset version that have one particular class, as stored in a record header.
 
     Attributes:
-        origin: the asset whose policy entry or definition assigned the class. It is omitted if there is no room for it.
-        keys: the columns' keys (short hashes of their names), in ascending order.
-        listing: used if the keys don't fit in a header. It represents the columns that a policy lists with this class
-            for `origin`, and is the digest of their keys.
+        origin: the asset whose policy entry or definition assigned the class. It is omitted if the header has no room
+            for it.
+        keys: short hashes of the column names, in ascending order.
+        listing: a single digest of those hashes, used if they don't fit in the header. The columns are then the ones
+            that a policy lists with this class for the asset `origin`.
         every: whether all columns have the class.
     """
 
@@ -133,10 +135,13 @@ def list_name_and_wildcard_keys(name: str) -> list[bytes]:
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def compute_matching_keys(name: str) -> frozenset[bytes]:
-    """Return every key (short hash) through which a column can match a class.
+    """Return every short hash (key) under which a class may have been assigned to a column.
 
-    These are the keys of the column's name, of that name without join suffixes, and of the wildcards that match any of
-    those names.
+    The hashes are computed from:
+
+    - the column's name,
+    - the name without suffixes that joins add, and
+    - every wildcard that matches one of those names.
     """
     return frozenset(
         key for stem in (name, *list_pre_join_names(name)) for key in list_name_and_wildcard_keys(stem)
@@ -144,10 +149,10 @@ def compute_matching_keys(name: str) -> frozenset[bytes]:
 
 
 def compute_exemption_key(asset: str, name: str) -> bytes:
-    """Return the key (short hash) that exempts one column of `asset` from a class.
+    """Return the short hash (key) that exempts one column of `asset` from a class.
 
-    If this key is among a class's keys in the asset's governance state, the column doesn't have the class, even if
-    another key matches the column.
+    A version's record lists the columns of each class as hashes. If that list contains this exemption hash, the column
+    doesn't have the class, even if another hash in the list matches the column.
     """
     return compute_column_key.__wrapped__(f"\1{asset}\0{name}")
 
@@ -172,7 +177,11 @@ def get_withheld_keys(
 
 
 def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
-    """Return the column names that either match none of the withheld column `keys` or are in `exempt`."""
+    """Remove the withheld columns from a list of column names, and return the rest.
+
+    `keys` contains the short hashes that identify the withheld columns. Columns that are listed in `exempt` are never
+    removed.
+    """
     withheld, exempt_keys = (
         _split_keys(keys),
         {compute_column_key(escape_column_name(name)) for name in exempt},
@@ -196,9 +205,10 @@ def filter_listed_columns(names: Iterable[str], listed: Iterable[str]) -> list[s
 
 
 def find_exempt_columns(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
-    """Return the columns of `asset` that are exempt from a class, given the keys of that class.
+    """Return those columns of `asset` that are exempt from a class.
 
-    A column is exempt if the key from `compute_exemption_key` is among `keys`.
+    `keys` contains the short hashes that a record lists for the class. A column is exempt if its hash from
+    `compute_exemption_key` is among them.
     """
     class_keys = _split_keys(keys)
     return [name for name in names if compute_exemption_key(asset, escape_column_name(name)) in class_keys]

@@ -1,8 +1,10 @@
-"""Defines the editions of the evaluation rules and their limits, and selects the edition for an epoch.
+"""Defines the editions (versions) of the rules for evaluating intents, and the size limits of each edition.
 
-An epoch lists the evaluation engines that it accepts, and each engine implements one edition. Every member must be able
-to read every record, so a record may only be as large as the oldest accepted edition allows. The record schemas and
-`protocol/limits.py` use the limits of the newest edition.
+An evaluation engine implements one edition, and each epoch lists the engines that it accepts. This module selects the
+edition to use for an epoch.
+
+Every member must be able to read every record, so a record may only be as large as the oldest accepted edition allows.
+The record schemas and `protocol/limits.py` use the limits of the newest edition.
 
 Spec: docs/spec/judgement.md section 4.
 """
@@ -74,16 +76,18 @@ class Edition(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class EditionLimits:
-    """The size limits that one edition of the evaluation rules places on records.
+    """The limits on records under one edition (version) of the rules for evaluating intents.
 
     Attributes:
-        classes: the number of assets that one intent writes, counted once for each distinct set of columns.
+        classes: the number of outputs in one intent. An asset counts once for each distinct set of columns that it is
+            written with.
         columns: the number of columns in one table.
         column_chars: the number of code points in a column name.
         inputs: the number of versions that one asset is derived from.
         ranges: the number of column ranges in one decision.
-        late_s: the number of seconds after an epoch is drafted during which members may keep working under the previous
-            epoch, because some members haven't signed yet. Voters refuse inputs that were permitted later than that.
+        late_s: a grace period, in seconds, that starts when a new epoch is drafted. Members may keep working under the
+            old epoch while they wait for signatures. If a permit under the old epoch is issued after the grace period,
+            voters refuse its outputs as inputs.
     """
 
     classes: int
@@ -125,9 +129,10 @@ UPGRADE_NOTES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class LimitViolation:
-    """A count that is checked against an edition's limit, and is reported if it exceeds the limit.
+    """A size or count in a record, paired with the limit that the evaluation rules place on it.
 
-    `what` is the name of a field of `EditionLimits` or of a record body.
+    It is reported as a violation only if `count` exceeds `limit`. `what` says what was counted, and is the name of a
+    field of `EditionLimits` or of a record body.
     """
 
     what: str
@@ -136,10 +141,12 @@ class LimitViolation:
 
 
 def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
-    """Return the oldest known evaluation engine that an epoch accepts, together with its edition.
+    """Choose the evaluation engine for an epoch, and return it with the edition (rules version) it implements.
 
-    Choosing the oldest engine keeps all members' results identical while only some members have upgraded. If none of
-    the accepted engines is known, return the newest known engine, whose votes will be ignored.
+    The choice is the oldest engine that both the epoch accepts and this node supports. That keeps all members' results
+    identical while only some members have upgraded.
+
+    If this node supports none of the accepted engines, its newest engine is returned, and its votes will be ignored.
     """
     known = [engine for engine in accepted if engine in engines]
     chosen = min(known, key=engines.__getitem__) if known else max(engines, key=engines.__getitem__)
@@ -147,9 +154,10 @@ def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -
 
 
 def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViolation | None:
-    """Return the first value in a record body that exceeds the limits of `edition`, or `None`.
+    """Return the first value in a record body that is too large for an edition (version) of the evaluation rules.
 
-    A member that supports only this edition can't read such a record, and rejects everything that is sent with it.
+    Return `None` if all values are within the limits. A member that supports only that edition can't read an oversized
+    record, and also rejects any other records in the same message.
 
     Args:
         size: the size of the body in bytes, if the body is already encoded.

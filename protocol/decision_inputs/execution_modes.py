@@ -1,8 +1,8 @@
-"""Defines the execution modes, their order from lowest to highest impact, and their environments.
+"""Defines the execution modes, their order by impact, and the environment that each mode writes to.
 
-The order is `dry_run`, `sampled`, `isolated`, `staged`. Data written in an environment other than production never
-reaches production (docs/spec/lineage.md section 2), and that rule is all that is needed to enforce the lower-impact
-modes.
+From lowest to highest impact, the modes are `dry_run`, `sampled`, `isolated`, and `staged` (normal execution). The
+first three need no special enforcement. They write to environments other than production, and data from those
+environments never reaches production (docs/spec/lineage.md section 2).
 
 Spec: docs/spec/governance.md section 4.
 """
@@ -44,7 +44,10 @@ def get_mode_environment(mode: ExecutionMode) -> str | None:
 
 
 def get_execution_mode(realm: str) -> ExecutionMode:
-    """Return the execution mode that writes to the environment `realm`, which is `staged` by default."""
+    """Return the execution mode that writes to the given environment.
+
+    If the environment doesn't belong to a particular mode, return the normal mode, `staged`.
+    """
     for mode, name in _MODE_ENVIRONMENTS.items():
         if name == realm:
             return mode

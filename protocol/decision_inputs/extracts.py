@@ -1,7 +1,8 @@
-"""Defines the asset IDs of extracts (the part of a table that an agent may query), and agents' SQL statements.
+"""Defines agents' SQL statements, and the asset IDs of extracts (the parts of tables that agents may query).
 
-In an intent, the extract of `clinic.example/patients` is called `MEMBER/_extracts/clinic.example/patients`. As a
-result, a credential's asset patterns limit reading in the same way that they limit writing.
+To read a table, an agent submits an intent to write an extract of it. The extract of `clinic.example/patients` is
+called `MEMBER/_extracts/clinic.example/patients`. The asset patterns that limit what a credential may write can
+therefore also limit what it may read.
 
 Spec: docs/spec/lineage.md section 7.
 """

@@ -37,10 +37,11 @@ NODE_KEYS: Final = b"nodes"
 
 
 def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
-    """Return the (member, key) pairs under which a revocation or suspension is indexed.
+    """Return the `(member, key)` pairs under which a revocation or suspension is indexed by its signer.
 
-    An organization key is indexed only as `ORGANIZATION_KEYS`. Any other key is indexed by its own ID, and a node key
-    also as `NODE_KEYS`.
+    - A record signed with an organization key is indexed under the constant `ORGANIZATION_KEYS`.
+    - A record signed with a node key is indexed under the key's ID and under the constant `NODE_KEYS`.
+    - Any other record is indexed under the key's ID.
     """
     if record.role == "organization":
         return ((record.member, ORGANIZATION_KEYS),)
@@ -56,18 +57,19 @@ def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
 
 
 def _select_round_robin(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
-    """Select at most `ADVERSE_PER_SUBJECT_MAX` IDs from one member's adverse records about a subject.
+    """Select at most `ADVERSE_PER_SUBJECT_MAX` of the objections that one member has signed against a record.
 
-    Signing keys of the same rank take turns, so no key can displace the records of another key of that rank.
+    The objections are grouped by signing key. Keys are ranked, with the organization key first, then node keys, and
+    then people and agents. Keys of the same rank take turns, so none of them can crowd out another.
     """
     turns = sorted((rank, turn, i) for (rank, _), ids in by_key.items() for turn, i in enumerate(ids))
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 
 def get_sequence_key(record: AnyRecord) -> _SequenceKey | None:
-    """Return the kind, member, signing key, name, and number that must be unique to this record.
+    """Return the tuple that no two records may share: kind, member, signing key, name, and sequence number.
 
-    Return `None` if the record has no name.
+    Return `None` if the record's header has no name, because only named records have to be unique in this way.
     """
     header = record.header
     if not header.name:
@@ -76,11 +78,13 @@ def get_sequence_key(record: AnyRecord) -> _SequenceKey | None:
 
 
 class GovernanceIndex:
-    """The governance records that a node has, with the indexes that are needed to evaluate intents.
+    """An index of a node's governance records, such as credentials and revocations, for evaluating intents.
+
+    Records can be loaded lazily. The `unread` attribute tracks those that are stored but not yet in memory.
 
     Args:
-        read: a callback that takes the IDs of records in `unread` and adds those records to this index. Each query uses
-            it to load the records that the query needs.
+        read: a callback that takes the IDs of unread records and adds those records to this index. Each query calls it
+            to load the records that the query needs.
     """
 
     def __init__(
@@ -125,7 +129,10 @@ class GovernanceIndex:
         return True
 
     def _load(self, ids: Iterable[bytes]) -> None:
-        """Load any of the given records that are not in memory yet, along with their chains of authority."""
+        """Load any of the given records that are not in memory yet.
+
+        The credentials and certificates that authorize those records are loaded too.
+        """
         unloaded_ids = self.unread.pop_with_authorities(ids)
         if unloaded_ids and self._read is not None:
             self._read(unloaded_ids)
@@ -167,18 +174,20 @@ class GovernanceIndex:
         subjects: Iterable[bytes],
         get_allowed_revokers: Callable[[bytes], Collection[_Signer]] | None = None,
     ) -> tuple[AnyRecord, ...]:
-        """Return the adverse records, such as revocations, about any of the subjects, in ID order.
+        """Return the records that count against any of the given record IDs (`subjects`), such as revocations.
 
-        For each subject, the result includes the following, up to `ADVERSE_PER_SUBJECT_MAX` per key or member:
+        The result is in ID order. To keep anyone from flooding it, only the following are included for each subject:
 
-        - The revocations and suspensions signed by each key that may revoke the subject, lowest IDs first.
-        - Each member's other adverse records: first those signed by the organization key, then by its nodes, and then
-          by people and agents. Within each group, the keys take turns in ID order, so every key's first record precedes
-          any key's second record.
+        - Revocations and suspensions: up to `ADVERSE_PER_SUBJECT_MAX` from each key that may revoke the subject. The
+          lowest IDs are chosen.
+        - Other objections: up to `ADVERSE_PER_SUBJECT_MAX` from each member. Those signed by the organization key are
+          chosen first, then those by nodes, and then those by people and agents. Within each of these groups, the keys
+          take turns in ID order.
 
         Args:
-            get_allowed_revokers: returns the keys that may revoke a subject. Each is a member paired with a key ID, or
-                with `ORGANIZATION_KEYS` or `NODE_KEYS` for a group of keys. By default, every organization key may.
+            get_allowed_revokers: returns the keys that may revoke a subject, as `(member, key ID)` pairs. The key ID
+                can be `ORGANIZATION_KEYS` or `NODE_KEYS` for all keys of that type. By default, every organization key
+                may revoke.
         """
         ids: set[bytes] = set()
         subjects = tuple(subjects)

@@ -23,14 +23,16 @@ class GovernanceState(CanonicalStruct, frozen=True):
     """The owners, classes, restrictions, and other facts that a consumer must know before using the data.
 
     Attributes:
-        tier: the trust tier of the execution context that produced the data.
-        owners: the organizations that control the use of the data. These are the writer, and the owners of its inputs
-            until they waive ownership.
+        tier: the trust tier of the step that produced the data.
+        owners: the organizations that control the use of the data. These are the writer, and the owners of the inputs
+            unless they have waived ownership.
         restrictions: the obligations under which the data and its inputs were produced.
-        column_classes: the classes of the data's columns. Editions before the third omit them.
-        context_key: at tier 2 and above, the key that must sign the output. It appears in votes and permits, but not in
-            the output's own state.
-        vouched: whether the data was derived only from data that recognized coalitions had vouched for at the time.
+        column_classes: the classes of the data's columns. The first two editions (versions) of the evaluation rules
+            omit them.
+        context_key: at tier 2 and above, the key that must sign the output. It is set in votes and permits, but not in
+            the output's materialization record.
+        vouched: whether everything that the data was derived from had a voucher from a recognized coalition when the
+            data was written.
     """
 
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]

@@ -40,9 +40,9 @@ def is_second_run(first: AnyRecord, second: AnyRecord, ticket: AnyRecord) -> boo
 
 
 def decode_ticket_records(data: bytes) -> list[SignedRecord]:
-    """Decode a run's launch ticket, which is one concatenated record for each coalition that may vote on the run.
+    """Decode a run's launch ticket into its records, one for each coalition that may vote on the run.
 
     Raises:
-        `DecodeError`: if `data` is not a sequence of records.
+        `DecodeError`: if `data` is not a concatenation of encoded records.
     """
     return [decode_record(part) for part in split_encoded_values(data)]

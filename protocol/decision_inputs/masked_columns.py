@@ -1,6 +1,7 @@
-"""Tracks masked columns through a table's lineage, and reports pseudonyms whose keys prevent a join.
+"""Tracks masked columns through a table's lineage, and detects pseudonyms that can't be joined.
 
-`node/intents/execution/masking_lineage.py` reads the masked columns from records.
+Pseudonyms that were generated with different keys never match in a join. `node/intents/execution/masking_lineage.py`
+reads the masked columns from records.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -78,7 +79,8 @@ class MaskedColumn:
 class UpstreamMasking:
     """The masking that was already applied to the inputs of one output.
 
-    In each entry of `replaced`, `lists` contains only the filter lists that the step also reads.
+    `replaced` lists the masked input columns. Each column records which filter lists were applied before it was masked,
+    but only the lists that the current step also reads are included.
     """
 
     replaced: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
@@ -98,7 +100,7 @@ def format_list_filter(code: str, name: object) -> str:
 
 
 def clear_applied_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColumn]:
-    """Return copies of the masked columns with no filter lists marked as applied.
+    """Return copies of the masked columns without the record of which filter lists were applied to them.
 
     Use this for a table that may contain rows from earlier runs, because it is unknown which lists were applied to
     those rows.
@@ -109,12 +111,14 @@ def clear_applied_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColu
 def find_common_list_filters(
     tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]],
 ) -> set[str]:
-    """Return the filter lists that anything derived from the given extracts is guaranteed to satisfy.
+    """Return the filter lists that have already been applied throughout a set of extracts.
 
-    A list qualifies if it was applied to every extract that has the list's column.
+    Anything derived from the extracts satisfies those lists too. A list filters on one column, and qualifies if it was
+    applied to every extract that has that column.
 
     Args:
-        tables: for each extract, its column names in lowercase, and its applied filter lists as (list, column) pairs.
+        tables: one pair for each extract. The first item is the extract's column names in lowercase. The second is the
+            filter lists that were applied to it, as `(list, column)` pairs.
     """
     return {
         list_filter
@@ -133,10 +137,10 @@ def _group_pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[lis
 
 
 def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
-    """Return the pseudonymized input columns whose values `column` may contain.
+    """Return the pseudonymized input columns whose values may have ended up in the output column `column`.
 
-    For each input, these are the pseudonymized columns with the same name or, if there are none, all of that input's
-    pseudonymized columns.
+    If an input table has a pseudonymized column with the same name, only that column is returned for the table.
+    Otherwise, all of the table's pseudonymized columns are returned.
     """
     pseudonyms: list[MaskedColumn] = []
     for input_columns in _group_pseudonyms_by_input(replacements):
@@ -145,10 +149,12 @@ def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) ->
 
 
 def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
-    """Return a table's masked columns after the masking `new` is also applied.
+    """Return a table's set of masked columns, updated for one more masking operation (`new`).
 
-    Any other kind of masking replaces the column's pseudonyms. A pseudonym with a different key is layered on top of
-    the existing keys.
+    If the column is already pseudonymized, the effect depends on the new operation:
+
+    - An operation other than pseudonymization replaces the pseudonyms.
+    - Pseudonymization with a different key is recorded as applied on top of the existing keys.
     """
     existing = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM or not existing:
@@ -186,7 +192,8 @@ def _iter_unjoinable_pairs(
 def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> bool:
     """Check whether two pseudonymized columns are expected to use the same key.
 
-    Two owners may each use their own key, and their tables can still be pooled.
+    They are if one member wrote both, or if both use a shared key for the same purpose. Two owners may otherwise each
+    use their own key, and their tables can still be pooled.
     """
     is_shared = first.kind == other.kind == SHARED and first.purpose == other.purpose
     return bool(first.column and other.column) and (first.writer == other.writer or is_shared)
@@ -195,14 +202,15 @@ def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> boo
 def find_pseudonym_key_mismatch(
     replacements: Collection[MaskedColumn], *, is_step: bool = False
 ) -> tuple[str, str]:
-    """Check that the pseudonyms in several tables can be joined, and return an error and a warning message.
+    """Check whether the pseudonyms in several tables can be joined, and return `(error, warning)` messages.
 
-    The error is set if the tables must not be read together. Otherwise, the warning is set if their keys may differ.
-    Both are empty if the pseudonyms can be joined.
+    The error is set if the tables must not be read together. Otherwise, the warning is set if the tables' pseudonym
+    keys may differ. Both are empty if the pseudonyms can be joined.
 
     Args:
-        is_step: whether the reader is a step. A step may need to read tables with different purposes, or with an own
-            key and a shared key, without joining them, so those cases only produce a warning.
+        is_step: whether a pipeline step is reading the tables. A step may read tables without joining them, so two
+            cases then produce only a warning. One is keys for different purposes. The other is an organization's own
+            key alongside a shared key.
     """
     warning = ""
     for first, other, should_join in _iter_unjoinable_pairs(replacements):

@@ -1,9 +1,12 @@
 """Collects the records that a vote request or any other record depends on, for example to build a bundle.
 
-A vote request depends on the records that it lists, the epochs of its vouchers, and the lineage of its inputs. An
-input's lineage consists of the records that are needed to verify the input: its materialization record and start
-record, the permit with its votes and intent, and the materialization records of any outputs of the same step that the
-input was derived from.
+A vote request depends on the records that it lists, the epochs of its vouchers, and the lineage of its inputs.
+
+An input's lineage consists of the records that are needed to verify the input:
+
+- its materialization record, and the record that marked the start of its step,
+- its permit, with the permit's votes and intent, and
+- if it was derived from other outputs of the same step, their materialization records.
 
 Spec: docs/spec/decision.md section 1.
 """
@@ -81,11 +84,12 @@ def collect_request_dependencies(
 def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
     """Return the sorted IDs of the records that are directly needed to verify `record`.
 
-    An intent doesn't depend on its inputs, because the vote request lists the records that it needs. A vote request
-    also depends on the credentials of the intents among those records, and on lineage that it doesn't list. Use
-    `collect_with_dependencies` to include both.
+    Some dependencies are left out:
 
-    The epoch's taxonomy and policies are omitted, because every bundle depends on them.
+    - For an intent, the inputs are left out, because they count as dependencies of the vote request.
+    - For a vote request, the lineage that it doesn't list explicitly is left out, and so are the credentials of the
+      intents that it depends on. `collect_with_dependencies` includes both.
+    - The epoch's taxonomy and policies are always left out, because every bundle depends on them.
     """
     body = record.body
     dependency_ids: set[bytes] = set()
@@ -101,9 +105,10 @@ def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[by
 
 
 def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
-    """Return the credential IDs of the intents among `records`.
+    """Return the IDs of the credentials that the intents among `records` were submitted under.
 
-    A vote request depends on these credentials because its inputs were written under them.
+    When `records` is the lineage of a vote request's inputs, these are the credentials under which the inputs were
+    written, so the request depends on them too.
     """
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 

@@ -69,9 +69,10 @@ class UnreadRecords:
         return self._by_name.get((header.kind, header.member, header.name), [])
 
     def pop_with_authorities(self, ids: Iterable[bytes]) -> list[bytes]:
-        """Remove the given records and their chains of authority from this index, and return the removed IDs.
+        """Remove the given records from the set of records that aren't loaded yet, and return the removed IDs.
 
-        In the result, each authority (a certificate or credential) comes before the records that it authorizes.
+        The certificates and credentials that authorize those records are removed too. In the result, each certificate
+        or credential comes before the records that it authorizes.
         """
         removed: list[bytes] = []
         for record_id in ids:

@@ -59,7 +59,7 @@ class ColumnObligation:
 
     Attributes:
         column: the column name, as spelled in the table.
-        option: the name of the obligation's other parameter, such as `first`, `key`, or `list`.
+        option: the name of the parameter that configures the masking or filter, such as `first`, `key`, or `list`.
         value: the value of that parameter, such as 2, `own`, or an asset.
     """
 
@@ -70,12 +70,13 @@ class ColumnObligation:
 
 
 def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
-    """Validate an obligation's parameters, and return the name and value of its option, such as `("first", 2)`.
+    """Validate a masking or row filter obligation, and return the parameter that configures it.
 
-    The option is the parameter that doesn't select columns. Both results are empty if the obligation has no option.
+    Besides the parameter that selects columns, an obligation has at most one such option. It is returned as a
+    `(name, value)` pair, such as `("first", 2)`. Both are empty if there is no option.
 
     Raises:
-        `DecodeError`: if the parameters are not valid for the obligation `code`.
+        `DecodeError`: if the parameters are not valid for this type of obligation (`code`).
     """
     selectors = [parameters[name] for name in _COLUMN_PARAMETERS if name in parameters]
     others = [
@@ -143,10 +144,11 @@ def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
 def add_class_keys_to_obligation(
     obligation: Obligation, classified: Iterable[ClassifiedColumns], asset: str
 ) -> Obligation:
-    """Add the keys of a class's columns, as the parameter `CLASS_KEYS`, to an obligation that targets the class.
+    """Extend an obligation that targets a column class, so that it also identifies the columns of that class.
 
-    Return the obligation unchanged unless `classified`, which comes from the permit's governance state, lists the key
-    of every column with that class.
+    Columns are identified by short hashes of their names, which are added as the parameter `CLASS_KEYS`. The hashes
+    come from `classified`, the permit's list of classified columns. If that list doesn't have a hash for every column
+    of the class, the obligation is returned unchanged.
     """
     entries = [entry for entry in classified if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
@@ -233,9 +235,13 @@ def build_column_obligations(
 def _merge_to_strictest(column_obligations: list[ColumnObligation]) -> ColumnObligation:
     """Merge the masking obligations for one column into a single obligation that satisfies all of them.
 
-    `fixed` takes precedence over `pseudonym`, which takes precedence over `coarser`. Conflicting fixed values clear the
-    column. Conflicting `coarser` settings resolve to the year, the shortest prefix, or the least common multiple of the
-    steps.
+    A fixed replacement value (`fixed`) takes precedence over `pseudonym`, which takes precedence over generalization
+    (`coarser`). Conflicts between obligations of the same type are resolved as follows:
+
+    - Different fixed values clear the column.
+    - Different date precisions resolve to the year.
+    - Different prefix lengths resolve to the shortest.
+    - Different rounding steps resolve to their least common multiple.
 
     Raises:
         `DecodeError`: if the obligations use different pseudonym keys or different kinds of generalization.

@@ -1,8 +1,8 @@
-"""Defines vouchers, which a quorum signs to endorse data that moves to a coalition that recognizes theirs.
+"""Defines vouchers, with which a quorum of one coalition endorses data that moves to another coalition.
 
-The carrier, a member of both coalitions, collects signatures in the source coalition and publishes them in the
-receiving coalition. The source coalition's records are embedded as bytes in the carrier's records, so each store
-contains the records of only one coalition.
+The receiving coalition must recognize the source coalition. The carrier, a member of both, collects signatures in the
+source coalition and publishes them in the receiving coalition. Each store may contain the records of only one
+coalition, so the source coalition's records are embedded as bytes in the carrier's records.
 
 Spec: docs/spec/recognition.md.
 """
@@ -49,10 +49,13 @@ class Destination(CanonicalStruct, frozen=True, order=True):
 
 
 class VoucherCandidate(CanonicalStruct, frozen=True):
-    """A cross-coalition input that the source coalition is asked to vouch for.
+    """An input from another coalition, as it is presented to that coalition's members to get a voucher.
 
-    It consists of the source versions, their governance state, and the output asset and purpose in the receiving
-    coalition.
+    Attributes:
+        versions: the IDs of the input versions in the source coalition.
+        state: the owners, classes, and restrictions of those versions.
+        asset: the asset that will be derived from them in the receiving coalition.
+        purpose: the purpose for which that asset will be written.
     """
 
     versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHER_VERSIONS_MAX)]
@@ -67,10 +70,17 @@ class VoucherCandidate(CanonicalStruct, frozen=True):
 
 
 class VoucherStatement(CanonicalStruct, frozen=True):
-    """The statement that a quorum of `coalition` signs under `epoch`, for `carrier` to use in the coalition `to`.
+    """The content of a voucher, which a quorum of the source coalition signs.
 
-    It asserts that the versions behind each entry have valid lineage and the governance state given in the entry. It
-    also asserts that their owners consent to the transfer, and to each additional transfer in `onward`.
+    It asserts that the listed inputs have valid lineage, and have the stated owners, classes, and restrictions. It also
+    asserts that the owners consent to the transfer.
+
+    Attributes:
+        coalition, epoch: the source coalition, and the epoch under which its members sign.
+        to: the receiving coalition.
+        carrier: the member that may use the voucher in the receiving coalition.
+        entries: one digest for each input, which covers the input's versions and what is stated about them.
+        onward: additional transfers that the owners also consent to.
     """
 
     coalition: Digest
@@ -82,22 +92,25 @@ class VoucherStatement(CanonicalStruct, frozen=True):
     onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_CROSSINGS_MAX)] = ()
 
     def compute_digest(self) -> bytes:
-        """Compute the statement's digest, which is the subject of the observations that members sign."""
+        """Compute the statement's digest. A member endorses the statement by signing a record about this digest."""
         return sha256(encode({"domain": "comity voucher v1", "statement": self}))
 
 
 class VoucherSignature(CanonicalStruct, frozen=True):
-    """One member's signature on a voucher statement: an observation from its node, with that node's certificate."""
+    """One member's signature on a voucher.
+
+    It consists of the record that the member's node signed (`observation`), and that node's certificate.
+    """
 
     observation: _EmbeddedRecord
     certificate: _EmbeddedRecord
 
 
 class Voucher(CanonicalStruct, frozen=True):
-    """A voucher statement, together with the signatures of a quorum.
+    """A voucher: a statement that endorses data for another coalition, with the signatures of a quorum.
 
-    `epochs` lists the `recognised_epoch` records that form the chain from the source coalition's first epoch to the
-    statement's epoch.
+    `epochs` lets the receiving coalition check the signers. It lists the IDs of `recognised_epoch` records, which
+    contain the source coalition's epochs from the first one up to the one under which the statement was signed.
     """
 
     salt: Salt
@@ -112,9 +125,9 @@ class Voucher(CanonicalStruct, frozen=True):
 
 
 class RecognizedEpoch(CanonicalStruct, frozen=True):
-    """An epoch of another coalition, with the ballot commits that chose it.
+    """A copy of another coalition's epoch, with any votes (`commits`) by which that coalition chose the epoch.
 
-    The header's subject identifies the previous epoch.
+    The `subject` field of the record's header identifies the previous epoch.
     """
 
     salt: Salt
@@ -124,7 +137,7 @@ class RecognizedEpoch(CanonicalStruct, frozen=True):
 
 
 def compute_origin_digest(to: bytes, versions: Iterable[bytes]) -> bytes:
-    """Compute the digest that identifies a set of versions in the receiving coalition `to`.
+    """Compute the opaque ID by which the receiving coalition (`to`) refers to versions from another coalition.
 
     Only someone who knows the versions' record IDs can verify the digest.
     """
@@ -132,15 +145,18 @@ def compute_origin_digest(to: bytes, versions: Iterable[bytes]) -> bytes:
 
 
 def compute_voucher_entry(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
-    """Compute the digest that represents one cross-coalition input of one output in a voucher statement."""
+    """Compute the digest under which a voucher lists one input from another coalition.
+
+    The digest also covers the output asset and the purpose, so it applies to only that use of the input.
+    """
     fields = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
     return sha256(encode({**fields, "domain": "comity entry v1"}))
 
 
 def build_placeholder_owner(coalition: bytes, name: str) -> str:
-    """Return the single owner name that represents a recognized coalition's owners in the receiving coalition.
+    """Return a placeholder name, such as `north.9c41….invalid`, for the data owners in another coalition.
 
-    An example is `north.9c41….invalid`.
+    The coalition that receives the data uses this one name to represent all of those owners.
     """
     label = "-".join(re.findall("[a-z0-9]+", name.encode().lower().decode()))[:32].rstrip("-")
     domain = f"{coalition.hex()[:16]}.invalid"

@@ -1,1 +1,5 @@
-"""Formats for transferring records and data: peer frames, gossip notices, bundles, sidecars, and sealed files."""
+"""Formats for transferring records and data between nodes, stores, and auditors.
+
+The formats are peer-to-peer messages (frames), gossip notices, bundles, sealed files, and sidecars, which are the
+records stored next to an asset's data.
+"""

@@ -98,7 +98,10 @@ def _decode_bundle_record(data: bytes, label: str, index: int) -> SignedRecord:
 def collect_taxonomy_and_policy_digests(
     epochs: Mapping[bytes, Epoch], used_epoch_ids: Iterable[bytes]
 ) -> frozenset[tuple[str, bytes]]:
-    """Return the record kind and body digest of the taxonomy and policies of each epoch that votes were cast under."""
+    """Identify the taxonomies and policies of the epochs that votes were cast under.
+
+    Each taxonomy or policy is returned as a `(record kind, body digest)` pair.
+    """
     return frozenset(
         body
         for epoch in used_epoch_ids

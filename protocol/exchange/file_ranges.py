@@ -23,7 +23,9 @@ _HEADER_BYTES_MAX: Final = 16 * KEYS_MAX
 
 
 class FileRangeRequest(CanonicalStruct, frozen=True):
-    """A request to a writer for the concatenated files of versions that `permit` lists as inputs.
+    """A request to download the files of shared asset versions from their writer, concatenated in order.
+
+    The versions must be inputs of the step that `permit` authorizes.
 
     Attributes:
         offset: the number of bytes to skip at the start of the first file.
@@ -37,10 +39,10 @@ class FileRangeRequest(CanonicalStruct, frozen=True):
 
 
 class FileRangeHeader(CanonicalStruct, frozen=True):
-    """The header of a file response, with either the full sizes of the included files or an error.
+    """The header of a response to a file download. It has either an error or the full size of each included file.
 
-    The response contains either `FILE_RANGE_BYTES` bytes of the first file, or the rest of that file followed by the
-    other files in full.
+    If the first file is too large for one response, the header is followed by `FILE_RANGE_BYTES` bytes of that file.
+    Otherwise, it is followed by the rest of the first file, and then the other included files in full.
     """
 
     sizes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()

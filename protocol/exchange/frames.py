@@ -89,11 +89,13 @@ class FetchFrame(CanonicalStruct, frozen=True, tag="fetch", tag_field="frame"):
 
 
 class HistoryCursor(CanonicalStruct, frozen=True):
-    """A cursor for fetching the records that the requesting organization wrote since a given time, newest first.
+    """A cursor with which a node pages through its own organization's records on a peer, newest first.
 
     Attributes:
+        since: the time of the oldest records that are wanted.
         at: the time of the last record received.
-        before: the ID of the last record received. If it is `None`, all records from before `at` are still needed.
+        before: the ID of the last record received. If it is `None`, the next page starts with the records from before
+            the time `at`.
     """
 
     at: Natural
@@ -102,11 +104,13 @@ class HistoryCursor(CanonicalStruct, frozen=True):
 
 
 class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
-    """A request for the governance records that a peer received after a given position in its store.
+    """A request for the next page of a peer's governance records, such as credentials and revocations.
+
+    The page starts after a given position in the peer's store.
 
     Attributes:
-        lost: if set, requests the records that this cursor selects instead. Release 0.1.0 ignores this field and
-            responds with the normal page.
+        lost: a cursor for recovering the requester's own lost records. If it is set, the peer sends those records
+            instead of the normal page. Comity 0.1.0 ignores this field.
         version: the Comity version of the requesting node, for display only.
     """
 
@@ -117,11 +121,13 @@ class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
 
 
 class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
-    """One page of a node's governance records, in the order in which the node received them.
+    """One page of a node's governance records, such as credentials, in the order in which they arrived.
 
-    `epochs` contains the page's epochs, each preceded by the ballot commits that chose it. The last page also contains
-    the drafts of the next epoch. If `incarnation` (the identity of the node's store) differs from the value in the
-    request, the page starts at the first record.
+    Attributes:
+        epochs: the epoch records on this page. Each is preceded by the `commit` votes that chose it. On the last page,
+            this field also contains the drafts of the next epoch.
+        incarnation: the random ID of the node's store. If the request specified a different ID, its position is no
+            longer valid, so the page starts at the first record.
     """
 
     incarnation: Incarnation
@@ -191,12 +197,15 @@ class ChallengeRequestFrame(CanonicalStruct, frozen=True, tag="ask_challenge", t
 
 
 class CosignFrame(CanonicalStruct, frozen=True, tag="cosign", tag_field="frame"):
-    """A request that a witness cosign a checkpoint, and return its newest checkpoints of the sender's logs.
+    """A request that a witness cosign a checkpoint of the sender's log.
+
+    The witness also responds with the newest checkpoints that it has of the sender's logs.
 
     Attributes:
-        request: the body of a C2SP tlog-witness `add-checkpoint` request. Empty if the sender has no checkpoint.
-        old_root: the log's root hash at the old size that `request` specifies.
-        seen: signed checkpoints that the sender has cosigned, for the witness to compare with its own.
+        request: the body of an `add-checkpoint` request in the C2SP tlog-witness protocol. Empty if the sender has no
+            checkpoint.
+        old_root: the root hash that the log had at the earlier size that `request` specifies.
+        seen: checkpoints of other nodes that the sender has cosigned, for the witness to compare with its own copies.
     """
 
     request: _Text = b""
@@ -216,14 +225,16 @@ class CosignatureFrame(CanonicalStruct, frozen=True, tag="cosigned", tag_field="
 
 
 class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="frame"):
-    """A request that a writer wrap the decryption keys of a permit's input versions for `recipient`.
+    """A request to a writer for the decryption keys of the sealed inputs of a permitted step.
 
     Attributes:
+        recipient: the public key that the writer should encrypt (wrap) the decryption keys for.
         signature: a signature over the permit's ID and `recipient`, from the node that signed the permit.
-        attested: at tier 2 and above, the attested execution context's signature over `recipient`.
+        attested: at tier 2 and above, a signature over `recipient` from the attested environment in which the step
+            runs.
         records: the permit and the records that it depends on.
-        same_bytes: whether the file of the single requested version may belong to another version with the same
-            plaintext.
+        same_bytes: whether to also send the keys of other versions with the same plaintext, because the stored file may
+            belong to one of them. Only a single version can be requested in this case.
     """
 
     permit: Digest
@@ -257,8 +268,8 @@ class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="
     """A request for a site's response to the sender's pooled query.
 
     Attributes:
-        records: the query's record and its credentials.
-        pooled: the version of the site's response that the sender has already pooled.
+        records: the query's signed record and the credentials that authorize it.
+        pooled: the ID of the response from this site that the sender has already merged into a result, if any.
         again: whether the site should only resend a response that it sent before, and not compute a new response.
     """
 
@@ -283,8 +294,8 @@ class SiteResponseFrame(CanonicalStruct, frozen=True, tag="answer", tag_field="f
 class SharedPartition(CanonicalStruct, frozen=True):
     """One partition of a shared asset, with the record ID of its latest version.
 
-    A node that doesn't have `record` requests it with a `head` frame. If `record` is `None`, the partition has no
-    version.
+    `record` is that ID, or `None` if the partition has no version. A node that doesn't have the record can request it
+    with a `HeadFrame`.
     """
 
     asset: AssetId
@@ -293,10 +304,13 @@ class SharedPartition(CanonicalStruct, frozen=True):
 
 
 class ShareTerms(CanonicalStruct, frozen=True):
-    """The sharing settings that a writer reports to one member for an asset that it shares or once shared.
+    """The sharing settings of one asset, as its writer reports them to another member.
+
+    They are reported both for assets that are shared now and for assets that used to be.
 
     Attributes:
-        is_shared: whether that member is a recipient. Only recipients receive `recipients` and `partitioning`.
+        is_shared: whether the asset is shared with the member that receives this report. If it isn't, `recipients` and
+            `partitioning` are left empty.
         is_restricted: whether passing the data to anyone other than `recipients` requires the writer's consent.
     """
 
@@ -308,9 +322,12 @@ class ShareTerms(CanonicalStruct, frozen=True):
 
 
 class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_field="frame"):
-    """A request for the partitions that a peer shares with the sender's organization, starting after `after`.
+    """A request for a page of the asset partitions that a peer shares with the sender's organization.
 
-    If `wants_terms` is true, it requests each asset's sharing settings instead, unless they are still at `revision`.
+    Attributes:
+        after: the partition after which the page starts.
+        wants_terms: whether to return each asset's sharing settings instead of its partitions.
+        revision: identifies the settings that the sender already has. They are not sent again if they are unchanged.
     """
 
     after: SharedPartition | None = None
@@ -319,9 +336,9 @@ class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_fie
 
 
 class SharesFrame(CanonicalStruct, frozen=True, tag="shares", tag_field="frame"):
-    """One page of shared partitions or of sharing settings, in ascending order.
+    """A response with one page of a peer's shared partitions, or of its sharing settings, in ascending order.
 
-    If `slots` fills the page, another page may follow.
+    `slots` contains the partitions. If it has the maximum length, another page may follow.
     """
 
     slots: Annotated[tuple[SharedPartition, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()

@@ -37,7 +37,9 @@ _PREFIX_BYTES: Final = len(MAGIC) + _LENGTH.size
 class SealedFileHeader(CanonicalStruct, frozen=True):
     """The header of a sealed file, which identifies the asset version in the file.
 
-    `seal` is the ID of a secret, followed by a salt. The asset ID starts with the asset's writer.
+    Attributes:
+        asset: the full asset ID, which starts with the name of the asset's writer.
+        seal: the ID of the writer's secret from which the file's key is derived, followed by a salt.
     """
 
     asset: AssetId
@@ -78,34 +80,39 @@ def compute_secret_id(secret: bytes) -> bytes:
 
 
 def derive_seal_salt(start: bytes, partition: str) -> bytes:
-    """Derive the salt for a sealed version's key from the ID of its start record and its partition.
+    """Derive the salt for a sealed version's encryption key.
 
-    A step can't choose the salt, so it can't obtain the key of another version.
+    The salt depends on the version's partition and on the ID of the record that marked the start of the step. A step
+    can't choose the salt, so it can't obtain the key of another version.
     """
     return sha256(encode({"domain": "comity seal v1", "partition": partition, "start": start}))
 
 
 def compute_key_release_subject(asset: str) -> bytes:
-    """Compute the subject under which the key release records of an asset are indexed.
+    """Compute the index key for the records that say who received an asset's decryption keys.
 
-    If these records were indexed under the asset's versions, they would displace approvals.
+    These records get an index key of their own because they would crowd out approvals if they were indexed under the
+    asset's versions.
     """
     return sha256(f"comity keys {asset}".encode())
 
 
 def encode_recipient_statement(recipient: bytes, permit: bytes = b"") -> bytes:
-    """Return the bytes that are signed to vouch for the public key that decryption keys will be wrapped for.
+    """Return the bytes to sign in order to request decryption keys for the public key `recipient`.
 
-    When a node signs them, it includes the permit's ID.
+    The signature confirms that the decryption keys may be encrypted for that public key. When the signer is a node, the
+    bytes also include the permit's ID.
     """
     return encode({"domain": "comity recipient v1", "permit": permit, "recipient": recipient})
 
 
 def compute_salted_digest(digest: str, salt: bytes) -> str:
-    """Compute a version's hex digest from a salt and the hex SHA-256 of its bytes.
+    """Compute a version's salted hex digest from `digest`, the hex SHA-256 of its bytes.
 
-    If `salt` is empty, return `digest` unchanged. Every member sees the digest, and an unsalted digest could confirm a
-    guess about a small table. The salt is therefore stored only with the plaintext: in the sidecar of an unencrypted
-    file, or inside the ciphertext of a sealed file. It never appears in a record.
+    If `salt` is empty, return `digest` unchanged.
+
+    Every member sees a version's digest, and could use an unsalted one to confirm a guess about a small table. The salt
+    therefore never appears in a record, and is stored only with the plaintext. For an unencrypted file, it is in the
+    metadata stored next to the file (the sidecar). For a sealed file, it is inside the ciphertext.
     """
     return hmac.digest(salt, bytes.fromhex(digest), "sha256").hex() if salt else digest

@@ -32,12 +32,19 @@ class Sidecar(CanonicalStruct, frozen=True):
 
 
 def decode_sidecar(data: bytes) -> Sidecar:
-    """Decode a sidecar without verifying its records, or raise `DecodeError` if it is malformed."""
+    """Decode a sidecar (the records stored next to an asset's data) without verifying its records.
+
+    Raises:
+        `DecodeError`: if the sidecar is malformed.
+    """
     return decode(data, Sidecar, SIDECAR_BYTES_MAX)
 
 
 def read_sidecar_salt(sidecar: bytes) -> bytes:
-    """Return the salt in an encoded sidecar, or empty bytes if it has no salt or can't be decoded."""
+    """Return the salt of a version's digest from its sidecar (the records stored next to the data).
+
+    Return empty bytes if the sidecar has no salt or can't be decoded.
+    """
     try:
         return decode_sidecar(sidecar).salt or b""
     except DecodeError:
@@ -45,9 +52,10 @@ def read_sidecar_salt(sidecar: bytes) -> bytes:
 
 
 def replace_sidecar_salt(sidecar: bytes, salt: bytes) -> bytes:
-    """Return the encoded sidecar with its salt set to `salt`, or removed if `salt` is empty.
+    """Set the salt of a version's digest in its encoded sidecar (the records stored next to the data).
 
-    Bytes that are not a valid sidecar are returned unchanged.
+    Return the new encoding. An empty `salt` removes the salt. Bytes that are not a valid sidecar are returned
+    unchanged.
     """
     try:
         before = decode_sidecar(sidecar)

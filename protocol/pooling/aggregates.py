@@ -60,9 +60,10 @@ class PoolingStruct(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
 
 class GroupExpression(PoolingStruct, frozen=True):
-    """A grouping expression in DuckDB SQL, which is either a key column or bins of a key column.
+    """One GROUP BY expression of a pooled query, in DuckDB SQL.
 
-    The query compiler generates the expression, and it can't fail for any value.
+    It is either a column that the table definition allows grouping by, or that column divided into bins. The query
+    compiler generates the expression so that it can't raise an error for any value.
     """
 
     sql: str
@@ -88,9 +89,12 @@ class Aggregate(PoolingStruct, frozen=True):
 class QueryPlan(PoolingStruct, frozen=True):
     """The part of a pooled query that each site runs.
 
-    `columns` lists the keys and measures that the plan uses, and `where` is a SQL filter. `parts` contains additional
-    groupings to return in the same response: the totals for computing shares or, if `describes` is true, the rows of a
-    Table 1. Parts can't be nested, and `columns` includes their columns.
+    Attributes:
+        columns: every column that the plan or its `parts` use for grouping, filtering, or aggregating.
+        where: a SQL filter.
+        parts: additional plans whose results are returned in the same response. They usually provide the totals for
+            computing percentages, and can't have parts of their own.
+        describes: whether the query is a Table 1, in which case `parts` provides the table's rows.
     """
 
     table: str
@@ -118,17 +122,23 @@ class Sum(PoolingStruct, frozen=True, tag="sum"):
 
 
 class Bins(PoolingStruct, frozen=True, tag="bins"):
-    """A histogram, stored as runs of adjacent bins. Each run is the index of its last bin and its count.
+    """A site's histogram, in which adjacent bins may be merged into runs.
 
-    The runs are in ascending order and cover all bins. Only cumulative sums from either end are reliable, because the
-    ranges of the first and last runs absorb the rounding of all other runs.
+    Each run is a pair: the index of its last bin, and the count of its values. The runs are in ascending order and
+    cover all bins.
+
+    The counts are rounded. The first and last runs give their counts as ranges that are wide enough to cover the
+    rounding of all the others. Only cumulative sums from either end are therefore reliable.
     """
 
     runs: tuple[tuple[int, Count], ...]
 
 
 class WithheldCell(PoolingStruct, frozen=True, tag="withheld"):
-    """A placeholder for an aggregate that the site withheld. A count is withheld only for the cause `threshold`."""
+    """A placeholder for an aggregate that the site withheld, with the cause.
+
+    If the aggregate is a count, the cause is always `threshold`.
+    """
 
     cause: InexactCause
 
@@ -146,13 +156,15 @@ class AggregateRow(PoolingStruct, frozen=True, array_like=True):
 class SiteResponse(PoolingStruct, frozen=True):
     """Everything that a site returns for one pooled query.
 
-    A group that has no row contains fewer than `least_group` people, and possibly none.
+    The response has one row per group. A group that is missing from it has fewer people than the minimum group size
+    (`least_group`), and possibly none.
 
     Attributes:
-        no_others: whether every group that has no row is empty. A site may state this only if the table definition sets
-            `zeros`.
-        parts: the rows for each part of the plan.
-        one_row_each: whether the table has one row per person, which means that a small group also has few rows.
+        no_others: whether all missing groups are empty. A site may state this only if the table definition sets the
+            `zeros` option.
+        parts: the rows for each additional grouping in the query plan.
+        one_row_each: whether the site's table has one row per person, in which case a group with few people also has
+            few rows.
     """
 
     plan: QueryPlan

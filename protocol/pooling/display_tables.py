@@ -80,7 +80,11 @@ _CAUSE_MESSAGES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DisplayCell:
-    """A cell's text, without control characters, and the finite bounds of its numeric value, if any."""
+    """One cell of a displayed table of aggregates.
+
+    `text` contains no control characters. If the cell is numeric, `low` and `high` are the bounds of its value. A bound
+    is `None` if it isn't finite.
+    """
 
     text: str
     low: float | None = None
@@ -106,12 +110,13 @@ _TableOneRow: TypeAlias = tuple[str, list[tuple[DisplayCell, str]], bool]
 
 
 def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bool = True) -> DisplayTable:
-    """Build a display table from the pooled aggregates of a query plan and its parts.
+    """Format a pooled query's result, including its subtotals, as a table for display.
 
-    Unless `detailed` is true, omit histogram bins and the sums behind a Table 1.
+    Histogram bins, and the sums from which a Table 1 is computed, are shown only if `detailed` is true.
 
     Raises:
-        `DecodeError`: if no valid query produces this plan, or if the counts of a Table 1 contradict each other.
+        `DecodeError`: if the result's query plan couldn't have come from a valid query, or if the counts of a Table 1
+            contradict each other.
     """
     if pooled.plan.describes:
         return format_table_one(terms, pooled, TableOne(terms, pooled), detailed=detailed)
@@ -248,8 +253,8 @@ def _format_table_one_cell(
 ) -> DisplayCell:
     """Format one cell of a Table 1.
 
-    Only percentages get numeric bounds for drawing a bar, because the other statistics in a column have no common
-    scale.
+    A cell with a percentage also gets numeric bounds, so that it can be drawn as a bar. Other statistics get no bounds,
+    because they don't share a common scale.
     """
     if line.kind in ("mean", "median"):
         sites = min((aggregate.sites for aggregate in aggregates.values() if aggregate.sites), default=0)
@@ -383,8 +388,8 @@ def format_float(value: float) -> str:
 def format_range(low: str | None, high: str | None, *, least: str | None = None) -> str:
     """Format a range as text, such as `3 to 7` or `at least 3`.
 
-    A range that starts at `least`, the lowest possible value, and has no upper bound carries no information, so it is
-    shown as withheld.
+    `least` is the lowest possible value. A range that starts there and has no upper bound carries no information, so it
+    is shown as withheld.
     """
     if low is None:
         return "unknown" if high is None else f"at most {high}"
@@ -434,7 +439,8 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
 def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
     """Check whether `cell` is a histogram that `site` contributed to.
 
-    Before the sixth edition, the routine rounding of bins has the cause `threshold`, although nothing was withheld.
+    The caller uses this to avoid reporting that the site withheld the histogram. Before their sixth edition (version),
+    the evaluation rules label the routine rounding of bins with the cause `threshold`, although nothing was withheld.
     """
     return isinstance(cell, PooledBins) and site in cell.sites
 

@@ -1,4 +1,7 @@
-"""Defines the file for a site response or pooled result, and the proof that contains all responses to one query.
+"""Defines the files that store a pooled query's aggregates, and the proof file for verifying its result.
+
+An aggregates file contains either one site's response or the combined result. A proof file contains all responses to
+one query.
 
 Spec: docs/spec/proofs.md section 6.
 """
@@ -22,9 +25,10 @@ _Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
 
 class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
-    """A site response or pooled result, as either a JSON file plus its digest's salt or a sealed file.
+    """A file that contains one site's response to a pooled query, or the combined result.
 
-    A sealed file contains its own salt.
+    The file is either plain JSON or sealed. For JSON, `salt` is the salt of the file's digest. A sealed file contains
+    its own salt.
     """
 
     content: _Bytes

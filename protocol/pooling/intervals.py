@@ -12,20 +12,25 @@ from comity.protocol.pooling.merging import BinSpan, PooledBins
 
 
 def find_common_interval_ends(cell: PooledBins, edge_count: int) -> list[int]:
-    """Return the last bin index of each histogram interval whose boundaries all sites have in common.
+    """Divide a pooled histogram into intervals whose boundaries all sites have in common.
+
+    Sites may merge adjacent bins differently, so an interval can cover several bins. Return the index of the last bin
+    in each interval.
 
     Args:
-        edge_count: the number of bin edges that the measure has.
+        edge_count: the number of bin edges that the table definition specifies for the column.
     """
     crossed = {bin_index for span in cell.spans for bin_index in range(span.first, span.last)}
     return [*sorted({span.last for span in cell.spans} - crossed - {edge_count}), edge_count]
 
 
 def iter_interval_counts(cell: PooledBins, ends: Sequence[int]) -> Iterator[BinSpan]:
-    """Yield guaranteed bounds on the count in each histogram interval, across the sites that reported bins.
+    """Yield a guaranteed lower and upper bound on the number of values in each interval of a pooled histogram.
+
+    The bounds cover the sites that reported a histogram.
 
     Args:
-        ends: the last bin index of each interval. No span in `cell` may cross these boundaries.
+        ends: the index of the last bin in each interval. Bins that a site merged must not be split between intervals.
     """
     for before, last in pairwise([-1, *ends]):
         low, high = _sum_span_bounds([span for span in cell.spans if before < span.last <= last])

@@ -81,9 +81,10 @@ class BinSpan(PoolingStruct, frozen=True, array_like=True):
 
 
 class PooledBins(PooledAggregate, frozen=True, tag="bins"):
-    """A histogram that is merged from `sites`.
+    """A histogram that is merged from the histograms of several sites.
 
-    Each value is counted in exactly one span. Spans overlap if the sites combined different bins.
+    It consists of spans, each of which counts the values in a range of adjacent bins. Each value is counted in exactly
+    one span. The ranges overlap if the sites merged their bins differently.
     """
 
     spans: tuple[BinSpan, ...]
@@ -98,9 +99,13 @@ class PooledRow(PoolingStruct, frozen=True, array_like=True):
 
 
 class PooledResult(PoolingStruct, frozen=True):
-    """The result of a pooled query: the merged aggregates from `sites`, excluding the sites in `missing`.
+    """The result of a pooled query, merged from the sites' responses.
 
-    If `no_others` is true, every group that has no row is empty. `parts` contains the result for each part of the plan.
+    Attributes:
+        sites: the sites whose responses are included.
+        missing: the sites that were queried but whose responses are not included.
+        no_others: whether every group that is absent from `rows` is known to be empty.
+        parts: the result for each additional grouping in the query plan.
     """
 
     plan: QueryPlan

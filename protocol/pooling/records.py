@@ -1,7 +1,8 @@
 """Defines the records for offers and pooled queries, and the names that steps use to refer to them.
 
-In the intent for a site response or a pooled result, the code digest is the ID of the query. The intent for a site
-response also has the offer's ID as its code revision.
+Computing a site's response and combining the responses are both governed steps. Their intents refer to these records
+through the fields that normally identify code. The code digest is the ID of the query. For a site's response, the code
+revision is the ID of the site's offer.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ _ASSET: Final = re.compile(rf"[^/]+/({SITE_RESPONSES}|{POOLED})/[^/]+/([0-9a-f]{
 class Offer(CanonicalStruct, frozen=True):
     """A site's consent to let members query its table and pool the responses. A revocation withdraws the offer.
 
-    `least_group`, `askers`, `approval`, and `questions_per_day` apply in addition to the same settings in the table
-    definition.
+    The site can set its own minimum group size (`least_group`), allowed requesters (`askers`), required approval, and
+    daily query limit. These apply in addition to the same settings in the table definition.
 
     Attributes:
         terms: the digest of the table definition that the site agrees to.
-        memory: the identifier of the site's history of earlier responses.
+        memory: the ID of the history that the site maintains of its earlier responses.
         lacks: the columns that the site doesn't offer.
-        forgets: whether the site's operator accepts the loss of the previous history.
+        forgets: whether the site's operator accepts that this history starts over.
         cut: the time of the data cut. Rows added after this time are excluded from all responses under this offer.
     """
 
@@ -80,8 +81,11 @@ class Offer(CanonicalStruct, frozen=True):
 class PooledQuery(CanonicalStruct, frozen=True):
     """One `SELECT` statement that is sent to a set of sites, under one of the requester's credentials.
 
-    `terms` is the digest of the table definition. If `fixed_sites` is true, a proof must either include each of `sites`
-    or list it as missing. Releases up to 0.5 don't set that field, and can reuse a query for a subset of its sites.
+    Attributes:
+        terms: the digest of the table definition.
+        fixed_sites: whether the proof file for the result must account for every site in `sites`, by including the
+            site's response or listing it as missing. Comity 0.5 and earlier don't set this field, and can reuse a query
+            for a subset of its sites.
     """
 
     salt: Salt

@@ -73,7 +73,10 @@ def _normalize_group_value(text: str, column_type: ColumnType) -> str:
 
 
 def find_group_key_columns(terms: TableTerms, plan: QueryPlan) -> list[Column | None]:
-    """Return the key column that each of the plan's groups uses directly, or `None` for a binned group."""
+    """Return the table column behind each GROUP BY expression of a query plan.
+
+    The entry is `None` for an expression that divides a column into bins instead of using it directly.
+    """
     by_sql = {'"' + column.name.replace('"', '""') + '"': column for column in terms.columns}
     return [by_sql.get(group.sql) for group in plan.groups]
 

@@ -49,7 +49,11 @@ class Estimate(NamedTuple):
 
 
 class TableOneLine(NamedTuple):
-    """One row of a Table 1. `cells` contains a mapping from statistic name to estimate for each group."""
+    """One row of a Table 1.
+
+    `cells` has one entry for each group of people that the table compares. Each entry maps the names of statistics to
+    their estimates.
+    """
 
     kind: Literal["n", "persons", "count", "missing", "mean", "median"]
     column: str | None
@@ -153,14 +157,15 @@ def _parse_table_one_plan(
 
 
 class TableOne:
-    """The descriptive statistics (Table 1) that are derived from a pooled result whose plan sets `describes`.
+    """The descriptive statistics (Table 1) that are derived from a pooled query's result.
 
-    The first entry of `groups` is `()`, which represents all rows. The key values (levels) and groups include every
-    value that the table definition lists, unless that would exceed `CELLS_MAX`. In that case, `has_all_levels` is
-    false, and only the values that a site reported are included.
+    `groups` lists the groups of people that the table compares. The first is `()`, which represents all rows.
+
+    The table includes every group and every category (level) that the table definition lists, even if no site reported
+    it. If that would exceed `CELLS_MAX` cells, only the reported ones are included, and `has_all_levels` is false.
 
     Raises:
-        `DecodeError`: if the plan is not a Table 1 plan, or if the counts contradict each other.
+        `DecodeError`: if the query is not a Table 1 query, or if the counts contradict each other.
     """
 
     def __init__(self, terms: TableTerms, pooled: PooledResult) -> None:
@@ -226,14 +231,17 @@ class TableOne:
         return self._unreported_count if cell is None else estimate_count(cell)
 
     def _attribute_to_all_sites(self, count: Estimate) -> Estimate:
-        """Mark a count as based on all queried sites if it has an upper bound.
+        """Mark a count as based on all queried sites, if the count has an upper bound.
 
-        The range of such a count also covers the sites that withheld it.
+        A bounded count already allows for the rows at any site that withheld its own count.
         """
         return count if count.high is None else count._replace(sites=self.site_count)
 
     def _bound_group_counts(self, counts: Sequence[Estimate]) -> list[Estimate]:
-        """Return the overall count (the first entry), followed by each group's count bounded by the overall count."""
+        """Tighten the upper bound of each group's count, using the overall count.
+
+        In both `counts` and the result, the first entry is the overall count, and the other entries are the groups.
+        """
         return [
             *map(self._attribute_to_all_sites, (counts[0], *bound_counts_by_total(counts[0], counts[1:])))
         ]
