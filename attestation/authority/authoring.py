@@ -1,8 +1,8 @@
 """Builds the header and salt of a new record, and signs the record with its author's key.
 
-Salts are not random. Each is an HMAC of the header and body, keyed with the author's secret, so signing the same
-content with the same timestamp produces the same record. This makes retries harmless and simulations exactly
-reproducible, and nobody else can predict a salt or test a guess at it.
+Salts are not random. Each salt is an HMAC of the header and body, keyed with the author's secret. Signing the same
+content with the same timestamp therefore produces the same record, which makes retries harmless and simulations exactly
+reproducible. Without the secret, nobody can predict a salt or test a guess.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ class SigningIdentity:
     def create_presalted_record(
         self, kind: str, body: CanonicalStruct, at: int, *, name: str = "", number: int = 0
     ) -> SignedRecord:
-        """Sign a record without changing its body's salt, because an epoch already references the body's digest."""
+        """Sign a record, keeping the salt that its body already has.
+
+        Use this when an epoch already references the body's digest, which a new salt would change.
+        """
         header = self._build_header(kind, at, PRODUCTION, name, number)
         return self._sign_record(header, encode(body))
 

@@ -1,8 +1,9 @@
 """Checks credential chains (expiry, delegation, and scope), and whether a launch ticket covers an intent.
 
-A chain links the taxonomy to the acting subject, and no link may grant more than its parent. A chain is read from the
-subject up to the root, and the vote request must list every link. The root is signed by an organization key that the
-epoch lists, and every other link is signed by its parent's key.
+A chain starts with the credential of the person, agent, or job that is acting, and follows each delegation back to a
+root credential. The root is signed by an organization key that the epoch lists, and is limited by the taxonomy. Every
+other credential is signed by its parent's key, and may grant no more than that parent. A vote request must list every
+credential in the chain.
 
 Spec: docs/spec/credentials.md.
 """
@@ -89,14 +90,15 @@ def collect_credential_links(
 def verify_credential_chain(
     start: bytes, dependency_records: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
 ) -> CredentialChain | Finding:
-    """Validate the credential chain that begins at `start`, using the records that a vote request lists.
+    """Validate a credential and the chain of credentials that it was delegated from.
 
-    Each link must be valid at time `t`, be delegated within one member, and grant no more than its parent. The root
-    must be signed by an organization key of this epoch, and may contain only classes that the taxonomy allows that
-    member to issue.
+    `start` is the ID of the first credential. Credentials are looked up in the records that a vote request lists. Each
+    credential must be valid at time `t`, belong to the same member as its parent, and grant no more than that parent.
+    The root credential must be signed by an organization key of this epoch. The taxonomy must allow the member to issue
+    each of the root's authority classes.
 
     Returns:
-        The chain, or a finding that explains the problem. A missing credential defers the step, and the finding
+        The chain, or a `Finding` that explains the problem. A missing credential defers the step, and the finding
             identifies the credential. An invalid credential refuses the step.
     """
     links: list[VerifiedRecord[Credential]] = []
@@ -135,7 +137,11 @@ def _check_validity_period(link: VerifiedRecord[Credential], t: int) -> Finding 
 def _check_delegation(
     child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]
 ) -> Finding | None:
-    """Return a refusal unless `child` was signed by a subject of the same member and grants no more than `parent`."""
+    """Return a refusal unless the credential `child` was validly delegated from the credential `parent`.
+
+    The child must be signed with a credential holder's key, belong to the parent's member, and grant no more than the
+    parent.
+    """
     delegated, delegating = child.body, parent.body
     if child.role != "subject" or child.member != parent.member:
         return refuse("credential_not_delegated", subject=delegated.subject, delegator=delegating.subject)
@@ -210,14 +216,14 @@ def check_credential_scope(
 def find_launch_ticket(
     intent: VerifiedRecord[Intent], chain: CredentialChain, dependency_records: DependencyRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
-    """Return the launch ticket that covers an intent, or `None` if the node's own key holds the credential.
+    """Return the launch ticket that covers an intent, or a reason to defer or refuse if no ticket does.
 
-    If a ticket is required but none covers the intent, return a finding. The node itself may hold only an `automation`
-    credential, and every other subject must sign a ticket with its own key.
+    Return `None` if no ticket is required, which is the case for an `automation` credential that is held by the node's
+    own key. Every other requester must sign a ticket with their own key.
 
-    Until it expires, a ticket is valid for one run: the run that it specifies or, if it specifies none, the first run
-    whose intent references the ticket. The ticket must also match the intent's job and assets, and its purpose and
-    partitions if the ticket specifies them. A second run under the same ticket is refused by
+    An unexpired ticket is valid for one run. If the ticket doesn't specify that run, it is the first run whose intent
+    references the ticket. The ticket must match the intent's job and assets. If the ticket specifies a purpose or
+    partitions, those must match too. A second run under the same ticket is refused by
     `attestation/evaluation/adverse.py`, not by this function.
     """
     credential = chain.subject_credential

@@ -1,11 +1,12 @@
-"""Verifies a coalition's chain of epochs, including quorum sizes, required signatures, and ballot commits.
+"""Verifies a coalition's chain of epochs, and that each epoch was approved by the required members.
 
 The epoch is the only state that requires consensus (docs/spec/epochs.md). `verify_genesis` verifies the first epoch of
 a chain, and `verify_successor` verifies each later epoch. Both reject an epoch that sets the quorum too low, lists a
 key twice, or is missing a signature.
 
-If an epoch has ballot keys, a quorum of its members must sign the next epoch, and a quorum of their nodes must commit
-it in a ballot. Otherwise, all members must sign the next epoch.
+All members must sign the next epoch, unless the current epoch enables ballots by listing a ballot key for each member.
+With ballots, a quorum of members must sign the next epoch, and a quorum of their nodes must cast a final vote (a
+commit) for it.
 """
 
 from __future__ import annotations
@@ -57,11 +58,13 @@ class EpochState:
 
     Attributes:
         id: the ID of the epoch record, which vote requests and votes refer to.
-        coalition: the ID of the first (genesis) epoch record, which is also the ID of a flat coalition's only scope.
+        coalition: the ID of the first (genesis) epoch record. If the whole coalition votes as one group, this is also
+            the ID of that group (its voting scope).
         quorum: the number of votes that a decision requires.
         faults: the number of members that can be dishonest or absent without affecting decisions.
-        commits: the quorum of commits that chose this epoch in a ballot. Empty if the epoch was unanimous.
-        listed_since: for each member, the start time of the first epoch that lists the member's current ballot key.
+        commits: the quorum of final ballot votes that chose this epoch. Empty if the epoch was unanimous.
+        listed_since: for each member, the start time of the first epoch that lists the key that the member now uses in
+            ballots.
     """
 
     verified: VerifiedRecord[Epoch]
@@ -101,14 +104,14 @@ class EpochState:
     def can_sign_ballot(
         self, member: str, key: bytes, root_key: bytes, certificate: SignedRecord | None
     ) -> bool:
-        """Check whether `key` may sign for `member` in ballots on the next epoch.
+        """Check whether `key` may sign for `member` in the ballots that choose the next epoch.
 
-        The ballot key that this epoch lists may sign. In case that key is lost or stolen, so may any key that the
-        organization has certified since it was listed. Otherwise, a coalition in which too many keys had been replaced
-        could never change its epoch again.
+        The key that this epoch lists for the member's ballots may sign. So may any key that the member certified after
+        that key was first listed, because the listed key could be lost or stolen. Without this fallback, a coalition in
+        which too many keys had been replaced could never change its epoch again.
 
         Args:
-            root_key: the ID of the organization key that signed `certificate`.
+            root_key: the ID of the organization key that signed the certificate for `key`.
         """
         if key == self.get_ballot_key_id(member):
             return True
@@ -263,12 +266,13 @@ def list_missing_mandatory_signers(previous: Epoch, body: Epoch, record: SignedR
 def select_quorum_commits(
     current: EpochState, epoch: bytes, commits: Iterable[SignedRecord]
 ) -> tuple[SignedRecord, ...]:
-    """Return a quorum of commits from one ballot that chose `epoch`, or an empty tuple if no ballot did.
+    """Return a quorum of commits (final ballot votes) that chose `epoch`, or an empty tuple if there is none.
 
-    The selection is deterministic: it uses the earliest ballot that has a quorum and, within that ballot, the first
-    members by name. Members whose commits need no certificate are preferred, because older releases can read only those
-    commits. A commit is valid if it is signed with the member's ballot key, or with a key that the member certified
-    after the ballot key was listed.
+    A commit is valid if it is signed with the key that the current epoch lists for the member's ballots. It is also
+    valid if it is signed with a key that the member certified later, in which case the commit includes a certificate.
+
+    The selection is deterministic. All commits come from the earliest ballot that has a quorum. Commits without a
+    certificate are preferred, because older Comity releases can read only those. Ties are broken by member name.
     """
     directory = KeyDirectory()
     directory.add_member_keys(current.body.members, current.body.ballot_keys)

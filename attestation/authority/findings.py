@@ -34,12 +34,12 @@ class Finding:
 
 
 def shorten_record_id(record_id: bytes) -> str:
-    """Return the first 16 hex digits of a record ID, for use as a parameter of a cause or need."""
+    """Return the first 16 hex digits of a record ID, to identify the record when explaining a decision."""
     return record_id.hex()[:16]
 
 
 def build_version_parameters(version: AnyRecord | None) -> dict[str, Parameter]:
-    """Return the cause parameters that identify an asset version: its asset, generation, and partition.
+    """Return the asset, generation (version number), and partition that identify a version in a cause.
 
     The result is empty if `version` is `None` or is not a materialization record.
     """

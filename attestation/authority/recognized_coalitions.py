@@ -1,7 +1,7 @@
-"""Verifies a recognized coalition's chain of epochs, and its members' signatures on a voucher.
+"""Verifies the epochs and signatures behind a voucher from another coalition that this one recognizes.
 
-The results depend only on the input bytes, so they are cached. The same voucher accompanies every vote request for a
-day.
+The same voucher accompanies every vote request for a day, so the results are cached. Caching is safe because they
+depend only on the input bytes.
 
 Spec: docs/spec/recognition.md section 3.
 """
@@ -68,9 +68,9 @@ def is_voucher_superseded(
 def verify_voucher_signature(
     signature: VoucherSignature, statement: VoucherStatement, epoch: EpochState
 ) -> AnyRecord | None:
-    """Verify one member's signature on a voucher statement, and return the observation record that contains it.
+    """Verify one member's signature on a voucher, and return the signed record that serves as the signature.
 
-    Return `None` unless a node of one of the epoch's members validly signed `statement`.
+    `statement` is the voucher's content. Return `None` unless it was validly signed by the node of a member of `epoch`.
     """
     directory = KeyDirectory()
     directory.add_member_keys(epoch.body.members)

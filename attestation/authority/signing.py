@@ -81,9 +81,9 @@ def find_key_problem(key: PublicKey) -> str | None:
 def find_holder_key_problem(key: PublicKey) -> str | None:
     """Return the reason why a key is not acceptable for a node, a person, or an agent, or `None` if it is.
 
-    These keys must be Ed25519, because an epoch enables additional suites only for the keys that it lists. That way, a
-    member whose release doesn't support a suite finds out from the epoch, and never disagrees with other members about
-    a credential.
+    These keys must be Ed25519. Other signature algorithms are allowed only for keys that an epoch lists. A member whose
+    Comity release lacks an algorithm therefore finds out when it reads the epoch, and never disagrees with other
+    members about whether a credential is valid.
     """
     if key.suite == P256:
         return "this key must be an Ed25519 key, because P-256 is supported only for organization keys"

@@ -68,11 +68,13 @@ _ALLOWED_ROLES: Final[dict[str, frozenset[Role]]] = {
 
 
 class KeyDirectory:
-    """An index of members' public keys: organization keys from epochs, and other keys by certificate or credential.
+    """An index of members' public keys, used to verify records.
 
-    Keys are never removed, so a key that was once listed can still verify the records that it signed. Whether a key is
-    valid at a given time and under a given epoch is decided during evaluation. Every lookup specifies the source of the
-    key, so the order in which keys were added never matters.
+    Organization keys come from epochs, and other keys come from certificates or credentials. Every lookup specifies
+    where the key came from, so the order in which keys were added never matters.
+
+    Keys are never removed, so an old key can still verify the records that it signed. Whether a key is valid at a given
+    time and under a given epoch is decided later, when a vote request is evaluated.
     """
 
     def __init__(self) -> None:
@@ -138,13 +140,14 @@ def verify_record(
 ) -> AnyRecord:
     """Verify a record of any kind other than an epoch, and return it with its decoded body.
 
-    The record must have exactly one signature, made with its author's key, and that key's role must be allowed to sign
-    this kind of record. The key comes from `directory` or, for a ballot record, from the certificate in its body.
-    Expired and revoked keys still pass, because evaluation decides whether their records are valid.
+    The record must have exactly one signature, made with its author's key. That type of key, such as a node key, must
+    be allowed to sign this kind of record. The key is looked up in `directory`, the index of known keys. A ballot
+    record may instead include a certificate for its key. Expired and revoked keys still pass, because those are checked
+    when a vote request is evaluated.
 
     Args:
-        verified_before: whether an earlier process of this node already verified exactly these bytes. If so,
-            signatures, names, and proofs are not checked again.
+        verified_before: whether an earlier process of this node already verified exactly these bytes. If so, the
+            signature, the record's name, and any proof of misbehavior are not checked again.
 
     Raises:
         `VerificationError`: with the reason `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`,
@@ -208,11 +211,10 @@ def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> Verified
 
 
 def _find_certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
-    """Return the signing key of a `prepare` or `commit` record, taken from the node certificate in its body.
+    """Return the key that signed a ballot vote (`prepare` or `commit`), from the certificate in the vote.
 
-    Return `None` unless the certificate is valid, certifies the record's signing key, and belongs to the same member
-    and coalition. `attestation/authority/epochs.py` checks whether the key may sign for its member in a given epoch's
-    ballots.
+    Return `None` unless that node certificate is valid, certifies the signing key, and has the same member and
+    coalition as the vote. `attestation/authority/epochs.py` checks whether the key may vote in a given epoch's ballots.
     """
     if record.kind.signer != "ballot" or record.header.authority is not None:
         return None
@@ -272,8 +274,10 @@ def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> 
 def _require_valid_proof(record: SignedRecord, proof: MisbehaviorProof, directory: KeyDirectory) -> None:
     """Raise `proof_wrong` unless the two records in a proof of misbehavior are valid and contradict each other.
 
-    Both records must belong to the proof's coalition, be of the kind that its rule applies to, and be its only
-    subjects. A proof that uses a rule from a later version is not checked: this node stores the record, but doesn't
+    A proof specifies the rule that was broken. Both records must be of the kind that this rule applies to, and must
+    belong to the proof's coalition. The proof's header must list exactly these two records.
+
+    If the rule comes from a later Comity version, the proof is not checked. This node stores such a proof, but doesn't
     treat it as proving anything.
 
     Spec: docs/spec/accountability.md section 1.

@@ -1,7 +1,7 @@
 """Buffers received records until the certificate or credential for their signing key arrives.
 
-These records are not verified yet, so a source could send anything. Each source therefore has its own limits on records
-and bytes, and can't exhaust the limits of another source.
+These records are not verified yet, so a sender could send anything. Each sender therefore has its own limits on records
+and bytes, and can't use up the space of another sender.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Computes the ID of each edition's evaluation engine, and looks up an edition by engine ID.
+"""Computes the IDs of evaluation engines, and looks up which edition an engine ID stands for.
 
-An engine's ID is the digest of its results on the published conformance vectors (test cases). Package versions are only
-informative: two engines are the same if they produce byte-identical results on the vectors. An epoch specifies the
-digest of the vectors and at most two engines that it accepts (docs/spec/judgement.md section 4).
+An edition is a version of the rules for evaluating intents, and an engine is an implementation of one edition. An
+engine's ID is the digest of its results on the published test cases (conformance vectors). Two engines are therefore
+the same if they produce byte-identical results on those cases, whatever their package versions. An epoch specifies the
+digest of the test cases, and at most two engines that it accepts (docs/spec/judgement.md section 4).
 """
 
 from __future__ import annotations

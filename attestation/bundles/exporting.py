@@ -72,10 +72,11 @@ def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> d
 
 
 def _iter_epoch_commits(record_set: RecordSet) -> Iterator[SignedRecord]:
-    """Yield the ballot commits that chose each epoch.
+    """Yield the commits (final ballot votes) that chose each epoch, for inclusion in a bundle.
 
-    They are selected from all stored commits with the same algorithm that a verifier applies to the bundle's commits.
-    Both therefore select the same commits, even if an additional commit is one of the targets.
+    The exporter selects them from all stored commits, and a verifier later selects from the commits in the bundle. Both
+    use the same algorithm, so they select the same commits even if the bundle was asked to include an additional
+    commit.
     """
     commits = [record.record for record in record_set.state.list_by_kind("commit")]
     for previous, epoch in pairwise(record_set.epochs.values()):

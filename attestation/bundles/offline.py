@@ -98,14 +98,17 @@ class MembershipChange:
 class BundleReport:
     """The result of verifying a bundle.
 
+    The targets are the records that the bundle was exported for. The verification level is `re-judged` if the votes
+    were re-evaluated, and otherwise `signed`.
+
     Attributes:
         why_not_rejudged: the reason why the level is only `signed`. Empty if the level is `re-judged`.
         kinds: the number of records of each kind.
-        targets: a description of each target record, including its kind, asset, partition, outcome, and the epoch of
-            its decision.
+        targets: a description of each target, including its kind, asset, partition, outcome, and the epoch of its
+            decision.
         cosigned: whether the targets are included in checkpoints that a quorum cosigned. Always false in this version.
-        notes: observations that aren't errors, but that a reader may want to ask the coalition about.
-        members_changed: the changes to members or their keys in epochs after the epoch that the roots pin.
+        notes: remarks that aren't errors, but that a reader may want to ask the coalition about.
+        members_changed: the changes to members or their keys since the epoch that the roots file specifies.
         crossed_into: assets that, according to their writer's unconfirmed claim, are also derived from another
             coalition's data.
         vouched: the inputs that quorums of recognized coalitions vouched for. Empty if the level is `signed`.
@@ -132,18 +135,20 @@ def verify_bundle(
     engines: Mapping[bytes, Edition],
     progress: OnProgress = lambda _stage, _done, _total: None,
 ) -> BundleReport:
-    """Verify a bundle against trusted roots. The bundle must contain exactly the records that its targets need.
+    """Verify a bundle against trusted roots, and return a report.
+
+    The bundle must contain exactly the records that it was exported for, plus the records needed to verify them.
 
     Args:
-        engines: the engines that are available for re-evaluating votes. The level drops to `signed` only if a vote used
-            some other engine.
+        engines: the evaluation engines that are available for re-evaluating votes. The report's level drops from
+            `re-judged` to `signed` only if a vote used some other engine.
         progress: a callback for displaying progress.
 
     Raises:
         `DecodeError`: if the data is not a bundle.
-        `VerificationError`: if the epoch chain doesn't include the epoch that the roots pin; if a record is missing,
-            unneeded, or invalid; if two versions of a partition have the same generation; or if a known engine doesn't
-            reproduce a vote.
+        `VerificationError`: if the bundle lacks the epoch that the roots specify; if a record is missing, unneeded, or
+            invalid; if two versions of a partition have the same version number; or if re-evaluating a vote gives a
+            different result.
     """
     bundle = decode_bundle(data)
     epochs = _verify_epochs_against_roots(bundle, roots)
@@ -187,7 +192,10 @@ def verify_bundle(
 def _describe_target_code(
     targets: Iterable[bytes], records: _Records, record_set: RecordSet, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
-    """Return the code digest and the valid authors and reviewers for each target version that has a code digest."""
+    """Return the code digest, authors, and reviewers for each asset version that a bundle was exported for.
+
+    Only valid authors and reviewers are included. Versions without a code digest are omitted.
+    """
     descriptions: dict[bytes, dict[str, str]] = {}
     by_permit: dict[bytes, list[ValidCodeStatements]] = {}
     for version in filter_by_body_type(MaterializationRecord, map(records.get, targets)):
@@ -217,9 +225,10 @@ def _describe_target_code(
 
 
 def find_common_code_statements(contexts: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
-    """Return, for each partition group, the authorship and review statements that are valid in all `contexts`.
+    """Return, for each group of an intent's outputs, the code reviews and authorship records all voters accept.
 
-    Voters' contexts for the same vote request can differ, because one voter may know that a statement was withdrawn.
+    `contexts` contains each voter's inputs for evaluating the same vote request. They can differ, because one voter may
+    know that a review or an authorship record was withdrawn.
     """
     distinct_contexts = {
         (context.vote_request.id, *(record.id for record in context.candidates)): context
@@ -242,7 +251,10 @@ def _find_vouched_origins(
     records: Mapping[bytes, AnyRecord],
     record_set: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
-    """Return the vouched cross-coalition inputs of the given versions, each with the ID of the version's intent."""
+    """Return the inputs of `versions` that came from another coalition with a voucher.
+
+    Each input is paired with the ID of the intent under which its version was written.
+    """
     vouched: list[tuple[bytes, VouchedOrigins]] = []
 
     @cache
@@ -305,9 +317,10 @@ def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Itera
 
 
 def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
-    """Yield notes about permits that were issued more than `LEASE_S` seconds after the next epoch was drafted.
+    """Yield report notes about permits that were issued under an old epoch long after its successor was drafted.
 
-    Such a permit means either that the members were slow to sign the next epoch, or that someone used old keys.
+    The threshold is `LEASE_S` seconds. Such a permit means either that the members were slow to sign the new epoch, or
+    that someone used old keys.
     """
     by_number = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
@@ -414,10 +427,11 @@ def _require_compilable_rules(records: _Records, epochs: _Epochs) -> None:
 
 
 def _collect_ids_to_validate(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
-    """Return the IDs of the targets and of the votes, permits, start records, and inputs that support them.
+    """Return the IDs of the records in a bundle that must be valid.
 
-    These records must be valid. Other records that a vote request listed, or that a vote counted against the request,
-    may be invalid, which can be the reason why a target is a refusal.
+    These are the records that the bundle was exported for (`targets`), and the votes, permits, start records, and
+    inputs that support them. Other records in the bundle may be invalid. For example, a refusal may have been caused by
+    an invalid record that its vote request listed.
     """
     must_be_valid: set[bytes] = set()
     pending = list(targets)
@@ -445,9 +459,10 @@ def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, .
 
 
 def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
-    """Return the input IDs of the outputs that a permit allows.
+    """Return the record IDs of the inputs from which a permit's outputs are derived.
 
-    Unless the vote request sets `lineage`, only the inputs that it lists in `relied` are returned.
+    If the permit's vote request sets its `lineage` flag, all inputs are returned. Otherwise, only those in the
+    request's list of supporting records (`relied`) are returned.
     """
     intent, vote_request = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
@@ -468,9 +483,11 @@ def _require_record_justified(
 ) -> None:
     """Raise `VerificationError` unless a record is justified by the records that it depends on.
 
-    A permit or refusal needs a quorum of supporting votes on the requester's vote request. A start record needs an
-    unexpired permit for the same member and intent. A materialization record must comply with a valid permit, and its
-    inputs must be committed. Records of other kinds always pass.
+    - A permit or refusal needs a quorum of supporting votes on the requester's vote request.
+    - A start record, which states that a step has begun, needs an unexpired permit for the same member and intent.
+    - A materialization record must comply with a valid permit, and its inputs must be committed.
+
+    Records of other kinds always pass.
     """
     body = record.body
     match body:
@@ -545,7 +562,7 @@ def _check_materialization(
 
 
 def _require_unique_versions(records: _Records, must_be_valid: frozenset[bytes]) -> None:
-    """Require that no two committed materialization records have the same asset, partition, and generation.
+    """Require that no two committed materialization records have the same asset, partition, and version number.
 
     Two such records would contradict each other, and neither would be valid lineage.
     """

@@ -1,11 +1,13 @@
 """Applies adverse records, such as revocations, suspensions, and failed checks, to a vote request.
 
-An adverse record counts against a vote request as soon as a voter has it, but only if its author is entitled to issue
-it for that subject. One dishonest member therefore can't block others by inventing a failure.
+An adverse record states that another record should no longer be trusted. It takes effect as soon as a voter receives
+it, but only if its author is entitled to make that statement. One dishonest member therefore can't block others by
+inventing a failure.
 
 - A credential can be revoked by its issuer or by the holder that delegated it.
-- A failed check can be reported by the writer, an owner, or an observer that the policy lists.
-- A proof of misbehavior, or a newer epoch of a recognized coalition, requires no trust in its author.
+- A failed check can be reported by the writer, an owner, or a member that the policy lists as an observer.
+- Anyone can submit a proof of misbehavior, or a newer epoch of a recognized coalition, because neither requires trust
+  in its author.
 
 Spec: docs/spec/decision.md section 3.
 """
@@ -72,17 +74,18 @@ verification, as the `cause` in a taint report, and as the code of the resulting
 
 @dataclass(frozen=True, slots=True)
 class AdverseEffects:
-    """The combined effect of the valid adverse records, such as revocations, on one vote request.
+    """The combined effect of revocations, failed checks, and other adverse records on one vote request.
 
     Attributes:
-        ids: the sorted IDs of the adverse records, which the vote lists.
+        ids: the sorted IDs of the valid adverse records, which the vote lists.
         voided: the records that are no longer valid, each mapped to a reason code.
-        findings_by_id: the findings against the intent or one of its inputs, keyed by that record's ID.
-        replacements: records that supersede records that the vote request listed.
+        findings_by_id: the reasons to refuse the intent or one of its inputs, keyed by the ID of that intent or input.
+        replacements: newer records to use in place of those that the vote request listed.
         overflows: whether the number of valid adverse records has reached the maximum that a vote can list. If so, the
             request is refused.
-        tainted: the intents of earlier work whose authority was later revoked, and the materialization records that
-            have an input that was later invalidated. The earlier work remains valid.
+        tainted: the IDs of earlier work that is flagged but remains valid. An intent is tainted if its certificate or
+            credential was later revoked. A materialization record is tainted if one of its inputs was later
+            invalidated.
     """
 
     ids: tuple[bytes, ...] = ()
@@ -116,11 +119,13 @@ def is_out_of_date_report(body: object) -> bool:
 def collect_relevant_ids(
     records: Iterable[AnyRecord], intent: AnyRecord, vote_request: AnyRecord | None
 ) -> frozenset[bytes]:
-    """Return the record IDs that an adverse record must be about in order to affect a vote request.
+    """Return the IDs of the records whose revocation, or reported failure, could affect a vote request.
 
-    These are the IDs of the vote request, its intent, and the records that it depends on. They also include the
-    certificates and credentials that authorize the intent, the vote request, and any dependency that becomes invalid
-    when its authority is revoked.
+    These are the vote request, its intent, and the records that the request depends on. The result also includes the
+    certificate or credential under which each of the following was signed:
+
+    - The intent and the vote request.
+    - Each dependency of a kind that becomes invalid when its signer's certificate or credential is revoked.
     """
     relevant_ids = {record.id for record in records}
     authorities = {
@@ -150,11 +155,11 @@ class _EffectCollector:
 def collect_input_authorities(
     dependency_records: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, dict[bytes, AnyRecord]]:
-    """Return the certificates and credentials behind each intent in `dependency_records`, keyed by intent ID.
+    """Return the certificates and credentials under which a step's inputs were written, keyed by intent ID.
 
-    For each intent, the result contains the certificate for its signing key, its credential, and that credential's
-    ancestors, if they can be found. The step's inputs were written under these authorities, so revoking any of them
-    taints the inputs.
+    Revoking any of them taints the inputs. The result covers each intent in `dependency_records`, the records that the
+    step's vote request depends on. For each intent, it contains whichever of these can be found: the certificate for
+    the intent's signing key, the intent's credential, and that credential's ancestors.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
     for record in filter_by_body_type(Intent, dependency_records.values()):
@@ -177,17 +182,19 @@ def evaluate_adverse_records(
     reporting_rights: ReportingRights,
     now: int | None = None,
 ) -> AdverseEffects:
-    """Determine which adverse records apply to an intent, and return their combined effect.
+    """Return the combined effect of revocations, failed checks, and other adverse records on an intent.
 
-    A revocation, an active suspension, or a conflicting record *voids* a record, which is then ignored. Credentials,
-    tickets, observations, and evidence under a voided authority are also voided. A failure report from an entitled
-    author refuses a version or the intent. Earlier work whose authority was revoked, or whose input was invalidated, is
-    only *tainted*.
+    There are three kinds of effect:
+
+    - A record is *voided* (ignored) if it is revoked, is currently suspended, or conflicts with another record. Voiding
+      a certificate or credential also voids the credentials, tickets, statements such as approvals, and attestation
+      evidence that were signed under it.
+    - A version or the intent is *refused* if an entitled author reports a failure for it.
+    - Earlier work is only *tainted* if its certificate or credential was revoked, or if its input was invalidated.
 
     Args:
-        candidates: the adverse, conflicting, and superseding records that the voter has, plus any records that revoke
-            them.
-        known: additional records by ID, namely authorities that the vote request doesn't have to list.
+        candidates: the voter's adverse, conflicting, and superseding records, plus any records that revoke them.
+        known: certificates and credentials that the vote request doesn't have to list, by ID.
         now: the time to evaluate at if there is no vote request.
     """
     records_by_id = {**known, **dependency_records, intent.id: intent}
@@ -257,14 +264,14 @@ def _find_withdrawn_reports(
     links: Mapping[bytes, AnyRecord],
     t: int | None,
 ) -> frozenset[bytes]:
-    """Return the IDs of the candidate reports that were revoked, or whose author's authority was revoked.
+    """Return the IDs of the failure reports to ignore because they, or their author's credentials, were revoked.
 
-    These reports have no effect and aren't listed in votes, so re-evaluating a vote needs neither the reports nor their
-    revocations. A report that the vote request itself lists is handled differently: it is voided, and the vote lists
+    Votes don't list these reports, so re-evaluating a vote needs neither the reports nor their revocations. A report
+    that the vote request itself lists is never returned. Such a report is marked invalid elsewhere, and the vote lists
     its revocation.
 
-    A record can be revoked by its organization, its signing key, or a key above that key in the chain. A suspension
-    applies until it expires.
+    A record can be revoked by its organization, by the key that signed it, or by a key higher up in that key's
+    credential chain. A suspension counts as a revocation until it expires.
     """
     revocations_by_subject: dict[bytes, list[AnyRecord]] = {}
     for record in all_records.values():
@@ -288,19 +295,22 @@ def _find_withdrawn_reports(
 
 
 def _get_governance_sequence_key(record: AnyRecord) -> object | None:
-    """Return the key that must be unique to a named governance record, or `None` for any other record.
+    """Return a tuple that no two governance records may share, for use in detecting conflicts.
 
-    The key consists of the record's kind, member, signing key, name, and number. Other records are excluded so that
-    votes that share a name aren't treated as conflicting.
+    The tuple consists of the record's kind, member, signing key, name, and number. Return `None` if the record has no
+    name or doesn't belong in the governance log. Votes, for example, can share a name without conflicting.
     """
     return get_sequence_key(record) if record.record.kind.log == "governance" else None
 
 
 class _ConflictIndex:
-    """An index of a vote request's dependency records, for finding records that conflict with or supersede them.
+    """An index of the records that a vote request depends on, for detecting conflicting or newer records.
 
-    Records are indexed by sequence number, by version slot (writer, asset, partition, and generation), and by owner
-    policy name. Each key can have only one valid record.
+    Only one record can be valid for each of the following index keys:
+
+    - A governance record's name and sequence number.
+    - A version's writer, asset, partition, and version number.
+    - The name of an owner's policy.
     """
 
     def __init__(self, dependency_records: Iterable[AnyRecord]) -> None:
@@ -314,10 +324,11 @@ class _ConflictIndex:
                 self._policies.setdefault((record.member, record.header.name), []).append(record)
 
     def void_conflicting_records(self, record: AnyRecord, effects: _EffectCollector) -> bool:
-        """Void the dependency records that conflict with `record`, and return whether there were any.
+        """Mark the indexed records that conflict with `record` as invalid, and return whether there were any.
 
-        If two records have the same sequence number, or claim the same generation of an asset partition, both are
-        voided. An owner policy with a higher number voids and replaces the policy with the lower number.
+        Two records conflict if they have the same sequence number, or describe the same version number of an asset
+        partition. Both then become invalid. In addition, an owner's policy invalidates and replaces that owner's
+        lower-numbered policy.
         """
         had_effect = False
         for key, code in (
@@ -347,15 +358,20 @@ def _apply_to_subjects(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Apply an adverse record, such as a revocation, to its subjects, and return whether it had an effect.
+    """Apply a revocation, suspension, or failure report to the records that it is about (its subjects).
 
-    The subjects are the records that it is about. Only those that its author is entitled to affect are changed. A
-    revocation or suspension voids its subject. A failure report voids an observation, taints a version whose input was
-    invalidated, and refuses any other subject.
+    Return whether it had an effect. A revocation, or a suspension that is active at time `t`, makes its subject
+    invalid. It must be signed by the subject's organization, by the key that signed the subject, or by a key higher up
+    in that key's credential chain.
 
-    A subject can be revoked, or suspended until after `t`, by its organization, its signing key, or a key above that
-    key in the chain. A failure can be reported by the subject's member, a version's owners, or the policy's observers.
-    People and agents can report only within the scope of their credential.
+    The effect of a failure report depends on the subject:
+
+    - A signed statement, such as an approval or a check result, becomes invalid.
+    - A version is tainted if the report says that one of the version's inputs was invalidated.
+    - Any other subject is refused.
+
+    A failure can be reported by the subject's member, a version's owners, or members that the policy lists as
+    observers. People and agents can report only within the scope of their credential.
     """
     had_effect = False
     for subject in record.header.subject:
@@ -425,10 +441,11 @@ def _taint_affected_intents(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Taint the intents whose certificate or credential `record` revokes, and return whether any is newly tainted.
+    """Taint the earlier intents whose certificate or credential is revoked by `record`.
 
-    The record must be a revocation, or a suspension that is active at `t`. It must come from the authority's
-    organization, its signer, or a key above that signer in the chain.
+    Return whether any intent is newly tainted. `record` must be a revocation, or a suspension that is active at time
+    `t`. It must be signed by the organization that the certificate or credential belongs to, by the issuing key, or by
+    a key higher up in the issuer's chain.
     """
     subjects = frozenset(record.header.subject)
     newly_tainted = {
@@ -450,13 +467,13 @@ def _apply_misbehavior_proof(
     vote_request: VerifiedRecord[VoteRequest] | None,
     effects: _EffectCollector,
 ) -> bool:
-    """Apply a proof of misbehavior to the two records that it contains, and return whether it had an effect.
+    """Apply a proof that a member signed two contradictory records, and return whether it had an effect.
 
-    The proof was verified together with both records, so its author doesn't need to be trusted. If several proofs show
-    the same contradiction, only the first has an effect.
+    The proof was verified together with both records, so the proof's author doesn't need to be trusted. If several
+    proofs show the same contradiction, only the first has an effect.
 
-    Two contradictory votes have no effect here, and decisions that include them remain valid. Those votes count against
-    the member that cast them, and are checked before the work begins (docs/spec/decision.md section 7).
+    If the two records are votes, the proof has no effect here, and decisions that include those votes remain valid.
+    Double votes are instead checked before a step starts (docs/spec/decision.md section 7).
     """
     had_effect = False
     for subject in proof.header.subject:
@@ -506,10 +523,10 @@ def _refuse_second_run(
     dependency_records: Mapping[bytes, AnyRecord],
     effects: _EffectCollector,
 ) -> bool:
-    """Refuse an intent whose single-use launch ticket was used by another run, and return whether it was refused.
+    """Refuse `intent` if another run already used its launch ticket, and return whether a refusal was added.
 
-    This applies only if the ticket doesn't specify a run and both intents belong to the same member. If the intent
-    already has this finding, nothing is added and the result is false.
+    `record` is the other run's intent. The check applies only if the ticket doesn't specify a run and both intents
+    belong to the same member. If `intent` was already refused for this reason, nothing is added.
     """
     ticket = dependency_records.get(get_ticket_id(intent) or b"")
     earlier = effects.findings_by_id.get(intent.id, ())
@@ -557,15 +574,15 @@ def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) ->
 def is_effective_revocation(
     record: AnyRecord, target: AnyRecord, records_by_id: Mapping[bytes, AnyRecord], t: int | None
 ) -> bool:
-    """Check whether `record` revokes `target`, or suspends it at time `t`, and is signed by an entitled key.
+    """Check whether `record` is an authorized revocation, or an authorized active suspension, of `target`.
 
-    The entitled keys are the organization key, the key that signed the target, and every key above that key in its
-    chain. Any of a member's nodes may revoke that member's voucher or offer. Votes, permits, and versions can't be
-    revoked.
+    `record` may be signed by the organization key, by the key that signed the target, or by a key higher up in that
+    key's credential chain. A member's voucher or offer may also be revoked by any of that member's nodes. Votes,
+    permits, and versions can't be revoked.
 
     Args:
         records_by_id: records by ID, including the target's chain of credentials.
-        t: the time to evaluate at. If it is `None`, every suspension applies, regardless of when it expires.
+        t: the time at which a suspension must be active. If it is `None`, even expired suspensions apply.
     """
     if record.header.kind not in REVOKING_KINDS or target.header.kind not in _REVOCABLE_KINDS:
         return False

@@ -45,11 +45,14 @@ def evaluate_approvals(
     taxonomy: Taxonomy,
     t: int,
 ) -> tuple[frozenset[str], tuple[Finding, ...]]:
-    """Return the authority classes whose holders validly approved an intent, and findings about invalid approvals.
+    """Return the authority classes of an intent's valid approvers, and the reasons why other approvals are invalid.
 
-    A valid approval references this intent, was given after the approver saw the intent's body, and hasn't expired. The
-    approver's credential chain must be valid at `t`, must allow `approve` for every asset in the intent's environment
-    and for its purpose, and must not share a subject or key with the requester's chain.
+    A valid approval references this intent, was given after the approver saw the intent's body, and hasn't expired. In
+    addition, the approver's credential chain must:
+
+    - Be valid at time `t`.
+    - Allow `approve` for each of the intent's assets, for its environment, and for its purpose.
+    - Have no holder or key in common with the requester's chain.
     """
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
@@ -116,11 +119,11 @@ def verify_approver_chain(
     taxonomy: Taxonomy,
     t: int,
 ) -> CredentialChain | Finding | str:
-    """Return the credential's chain if its holder may approve the intent at time `t`, or the reason why not.
+    """Return an approver's credential chain if they may approve an intent at time `t`, or else the reason why not.
 
-    The reason is a finding if `verify_credential_chain` rejects the chain or if the intent is outside the credential's
-    scope. It is the string `OWN_INTENT` if the approver's and the requester's chains share a subject or a key,
-    including those of delegators.
+    The reason is a `Finding` if the chain is invalid or if the intent is outside the credential's scope. The reason is
+    the string `OWN_INTENT` for a self-approval, meaning that the same holder or key appears anywhere in both the
+    approver's chain and the requester's chain.
     """
     chain = verify_credential_chain(credential, dependency_records, epoch, taxonomy, t)
     if isinstance(chain, Finding):

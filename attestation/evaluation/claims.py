@@ -1,12 +1,12 @@
-"""Interprets a permit: which of its claims allows an output, and what that claim withholds from the output.
+"""Looks up whether a permit allows an output, and what the permit withholds from that output.
 
-A claim is the part of a permit that states what one group of outputs may write. This is the only code that interprets
-claims. Evaluation and offline verification use it for each input, and the node uses it before recording work.
-`comity why`, `comity lineage`, `comity audit`, and the output formats also use it. It verifies nothing:
+An intent lists its outputs in groups, each with partitions of one asset. A *claim* is the part of a permit that states
+what one group may write. An intent can have several permits, and an asset can appear in several groups. A lookup
+therefore starts with the permit that a version references, and searches that permit for the version's partition.
+
+Only this module interprets claims. Its callers include vote evaluation, offline verification, the node's check before
+it records a step's work, `comity why`, `comity lineage`, `comity audit`, and the output formats. It verifies nothing:
 `attestation/evaluation/lineage.py` checks that a version, its start record, its permit, and its intent belong together.
-
-An intent can have several permits, and an asset can appear in several of an intent's partition groups. A lookup
-therefore starts with the permit that the version references, and searches it for the version's own partition.
 
 Column names are escaped as they are in records (see `protocol/serialization/name_escaping.py`).
 """
@@ -69,9 +69,9 @@ def list_columns_outside_extent(extent: Extent, columns: Sequence[str]) -> list[
 
 @dataclass(frozen=True, slots=True)
 class PermittedGroup:
-    """One of an intent's partition groups, paired with the permit claim that allows it.
+    """One group of an intent's outputs, paired with the part of a permit (the claim) that allows the group.
 
-    The claim contains the outcome kind and the obligations.
+    The claim contains the outcome, such as *execute* or *restrict*, and the obligations.
     """
 
     group: PartitionGroup
@@ -85,9 +85,10 @@ class PermittedGroup:
         return list_columns_in_extent(self.claim.extent, self.group.columns)
 
     def get_withheld_keys(self) -> frozenset[bytes]:
-        """Return the keys (short hashes) of the columns that the permit withholds because of their class.
+        """Return short hashes of the names of the columns that the permit withholds because of their class.
 
-        The result is empty if the output declares its columns.
+        Hashes are used only for an output that doesn't declare its columns, so the result is empty for any other
+        output.
         """
         classified = () if self.group.columns else self.claim.state.column_classes
         return get_withheld_keys(classified, self.claim.obligations)
@@ -119,10 +120,11 @@ class PermittedGroup:
         return sorted(filter(self.find_withholding_classes, matching))
 
     def list_withheld_columns(self, find: FindRecord) -> list[str]:
-        """Return the declared columns that the permit withholds, in their declared order.
+        """Return the names of the columns that the permit withholds from this output.
 
-        If the output declares no columns, the permit identifies withheld columns only by hash. Their names are then
-        recovered from the output's copied columns and from the input records that `find` returns.
+        If the output declares its columns, they are returned in their declared order. Otherwise, the permit contains
+        only hashes of the names. The hashes are then matched against the columns of the inputs, and against columns
+        that the intent marks as copies. `find` looks up an input's record by ID.
         """
         if self.group.listed:
             # Don't report personal columns as withheld: a table that keeps such a column never gets a record, so Comity
@@ -153,22 +155,25 @@ class PermittedPartition(PermittedGroup):
         return (*self.group.inputs, *self.item.inputs)
 
     def get_vote_outcomes(self, find: FindRecord) -> dict[str, Outcome]:
-        """Return this output's outcome in each of the permit's votes that `find` can locate, keyed by member."""
+        """Return the outcome that each member voted for on this output, keyed by member.
+
+        `find` looks up the permit's votes by ID. Votes that it can't find are omitted.
+        """
         return get_outcomes_by_member(self.claim.index, map(find, self.permit.votes))
 
 
 def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[PermittedGroup]:
-    """Pair each claim of a valid permit with the intent's partition group that it allows."""
+    """Return the groups of an intent's outputs that a valid permit allows, each with its part of the permit."""
     return [PermittedGroup(intent.classes[claim.index], claim) for claim in claims]
 
 
 def iter_permitted_partitions(
     intent: Intent, permit: Permit, asset: str, partition: str
 ) -> Iterator[PermittedPartition]:
-    """Yield the intent's outputs that match `asset` and `partition` and that the permit allows.
+    """Yield the outputs of an intent that match `asset` and `partition` and that a permit allows.
 
-    An intent that a node drafted has at most one such output. The search stops at a claim that refers to a partition
-    group or partition that the intent doesn't have.
+    If a node drafted the intent, there is at most one such output. The search stops early if the permit refers to an
+    output group or a partition that the intent doesn't have.
     """
     for claim in permit.claims:
         if claim.index >= len(intent.classes):
@@ -184,9 +189,9 @@ def iter_permitted_partitions(
 
 
 def _iter_partition_indices(group: PartitionGroup, partition: str) -> Iterator[int]:
-    """Yield the indices in `group.items` that have the given partition key.
+    """Yield each position at which a partition key appears in a group of outputs.
 
-    After the first match, the remaining items are scanned only if the caller keeps iterating.
+    After the first match, the rest of the group is scanned only if the caller keeps iterating.
     """
     first = group.find_partition_index(partition)
     if first is not None:
@@ -197,9 +202,9 @@ def _iter_partition_indices(group: PartitionGroup, partition: str) -> Iterator[i
 def match_permitted_partition(
     version: MaterializationRecord, intent: Intent, permit: Permit
 ) -> PermittedPartition | None:
-    """Return the permitted output that `version` corresponds to, or `None` if the permit doesn't allow it.
+    """Return the intent's output that `version` corresponds to, or `None` if the permit doesn't allow that output.
 
-    The asset, partition, generation, and previous version must all match.
+    The asset, partition, version number, and previous version must all match.
     """
     for permitted in iter_permitted_partitions(intent, permit, version.asset, version.partition):
         if (permitted.item.generation, permitted.item.previous) == (version.generation, version.previous):

@@ -1,9 +1,11 @@
 """Evaluates inputs from another coalition: the tier and owners that rules see, and any missing vouchers.
 
-The records of a cross-coalition input exist only in another coalition that the output's writer belongs to. The intent
-describes the input with a `Crossing`, which is the writer's unconfirmed claim, so it can only add to what voters
-require: owners, classes, and restrictions. Rules see the input with tier 0 and weight 0, unless the writer is the only
-member or a recognized coalition vouches for the input.
+The records of such an input exist only in another of the writer's coalitions. The intent therefore describes the input
+in a `Crossing` object. Voters can't confirm this description, so they let it only add requirements: owners, classes,
+and restrictions.
+
+Rules see the input with tier 0 and a weight (support score) of 0. There are two exceptions: when the writer is the only
+member, and when a recognized coalition vouches for the input.
 
 Spec: docs/spec/crossing.md section 2, and docs/spec/recognition.md section 4.
 """
@@ -43,7 +45,7 @@ group.
 
 @dataclass(frozen=True, slots=True)
 class CrossingSource:
-    """An input from another coalition, represented as a source of an output.
+    """An input from another coalition, in a form that can be evaluated like any other input of an output.
 
     `asset` is the input's asset name, or a placeholder if the intent doesn't specify a name.
     """
@@ -73,7 +75,10 @@ class ValidVouchers:
         return key in self.covered_keys or key[2] in self._context.expected_voucher_entries
 
     def find_unvouched_inputs(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
-        """Return the reasons why the rule fact `input_vouched` is false for `group`, or an empty list if it is true."""
+        """Return the reasons why the inputs of a group of outputs aren't all covered by valid vouchers.
+
+        The list is empty exactly when rules see `context.input_vouched` as true for the group.
+        """
         problems = {
             source.asset: problem
             for source in sources
@@ -114,12 +119,16 @@ class ValidVouchers:
 def build_crossing_sources(
     context: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
 ) -> list[CrossingSource]:
-    """Return the cross-coalition inputs of `group` as policy rules see them.
+    """Return the inputs that a group of outputs reads from other coalitions, as policy rules see them.
 
-    An input that specifies an asset name gains the writer as an owner, and the data classes that the policies assign to
-    that name. If a recognized coalition's voucher covers the input (or a dry run expects such a voucher), the input
-    gets the vouched weight and the vouched tier, capped at the tier for which that coalition is recognized. Otherwise
-    its tier and weight are 0, except in a single-member coalition.
+    If the intent gives an input's asset name, the input gains the writer as an owner. It also gains the data classes
+    that the policies assign to that name.
+
+    An input's tier and weight (support score) depend on whether a recognized coalition's voucher covers the input:
+
+    - With a voucher, they are the vouched values. The tier is capped at the tier for which that coalition is
+      recognized. A voucher that a dry run assumes also counts.
+    - Without a voucher, both are 0, except in a single-member coalition.
     """
     governance, sources = context.governance, list[CrossingSource]()
     for crossing in group.crossings:
@@ -150,9 +159,9 @@ def build_crossing_sources(
 def build_declared_crossing_sources(
     context: EvaluationContext, group: PartitionGroup
 ) -> list[CrossingSource]:
-    """Return the cross-coalition inputs of `group` with the tier that the writer declared, ignoring vouchers.
+    """Return the inputs that a group of outputs reads from other coalitions, with the tiers the writer declared.
 
-    The owners are limited to those that can allow a trust downgrade in this coalition.
+    Vouchers are ignored. Each input lists only those of its owners that can allow a trust downgrade in this coalition.
     """
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
@@ -163,11 +172,13 @@ def build_declared_crossing_sources(
 
 
 def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
-    """Yield a refusal for each cross-coalition input of `group` that is described incorrectly.
+    """Yield a refusal for each input from another coalition that a group of outputs describes incorrectly.
 
-    An input is refused if it uses the name of another member's asset, if it has a class that the recognition of its
-    coalition doesn't translate, or if its state is less restrictive than the state that the recognized coalition
-    reports.
+    An input is refused in any of these cases:
+
+    - It uses the name of another member's asset.
+    - It has a class for which this coalition's policy defines no local equivalent.
+    - Its description is less restrictive than the description that its source coalition is expected to vouch for.
     """
     recognitions = (
         context.governance.get_active_recognitions(context.vote_request.body.t) if group.crossings else {}
@@ -186,10 +197,10 @@ def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterat
 
 
 def filter_to_member_owners(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the `owners` whose consent is sought in this coalition.
+    """Return those of `owners` that must give their consent in this coalition.
 
-    From the third protocol edition on, owners that were never members are omitted, because they consent in another
-    coalition.
+    From version 3 of the evaluation rules on, owners that were never members are omitted, because they consent in
+    another coalition.
     """
     if governance.edition < Edition.THIRD:
         return owners

@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CompiledPolicy:
-    """One of an epoch's policies, with its compiled rules and the edition under which it is interpreted.
+    """One of an epoch's policies, with its compiled rules and the protocol version used to interpret them.
 
     Attributes:
-        coalition: the ID of the policy's coalition, if the policy defines tables for pooled queries. Its entries for
-            site responses and pooled results cover only that coalition's queries, so the members of two studies learn
-            nothing about each other.
+        coalition: the ID of the policy's coalition, set only if the policy defines tables for pooled queries. It limits
+            the policy's entries for site responses and pooled results to that coalition's queries. As a result, two
+            coalitions that run separate studies learn nothing about each other.
     """
 
     digest: bytes
@@ -62,9 +62,9 @@ class CompiledPolicy:
         return self.policy.find_entry(asset)
 
     def find_export(self, asset: str) -> Export | None:
-        """Return the export settings in the asset's policy entry, or `None` if it has none.
+        """Return the export settings in an asset's policy entry, or `None` if there are none.
 
-        Extracts and the results of pooled queries never have export settings, because their columns are specified
+        The result is always `None` for extracts and for pooled query results, because their columns are specified
         elsewhere.
         """
         if self.edition < Edition.SIXTH:
@@ -162,9 +162,9 @@ class AssumedNeeds:
     """
 
     def build_assumed_code_facts(self, writer: str, owners: Iterable[str]) -> CodeFacts:
-        """Build the code review facts that follow from the assumed reviews.
+        """Return the code review facts that rules would see if the reviews that a dry run assumes had been given.
 
-        A review that specifies no member is assumed to come from the writer and from each owner.
+        If an assumed review specifies no member, it counts as coming from the writer and from each owner.
         """
         members = {
             name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
@@ -182,12 +182,14 @@ class EvaluationContext:
 
     Attributes:
         dependency_records: exactly the supporting records that the vote request lists, by ID.
-        candidates: the adverse, conflicting, and superseding records that this voter has.
+        candidates: the voter's records that may count against the request, such as revocations, failed checks, and
+            conflicting or newer records.
         known: certificates and credentials that the vote request doesn't have to list, by ID.
-        links: the credential chains of the people and agents that signed candidates, by ID.
-        assumed_needs: the assumptions of a dry run. Always empty for a real vote.
-        expected_voucher_entries: the voucher entries for cross-coalition inputs that a dry run assumes will be vouched
-            for. Always empty for a real vote.
+        links: the credential chains of the people and agents that signed the records in `candidates`, by ID.
+        assumed_needs: the requirements, such as approvals, that a dry run assumes are met. Always empty for a real
+            vote.
+        expected_voucher_entries: identifiers of the inputs from other coalitions that a dry run assumes will get a
+            voucher. Always empty for a real vote.
     """
 
     governance: Governance

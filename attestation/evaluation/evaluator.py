@@ -1,11 +1,13 @@
 """Evaluates a vote request to decide one member's vote: execute, restrict, defer, or refuse.
 
-The evaluation is a pure function of the epoch, the vote request, the evidence, and the adverse records (such as
-revocations) that the member has received.
+The evaluation is a pure function of the epoch, the vote request, the evidence, and the member's adverse records
+(revocations, failed checks, and the like).
 
-A request is evaluated once without adverse records and, if any apply, a second time with them. The vote allows only
-what both evaluations allow. The protocol's invariants are checked first, and no policy can disable them. The epoch's
-policies (`bundles`) and the owners' rules follow. All outcomes are combined by their meet (intersection).
+The protocol's built-in checks run first, and no policy can disable them. The epoch's policies and the owners' rules
+follow. The result allows only what all of them allow.
+
+A request is first evaluated without adverse records. If any apply, it is evaluated again with them, and the vote allows
+only what both evaluations allow.
 
 Spec: docs/spec/judgement.md section 3, which lists the steps in order.
 """
@@ -118,9 +120,12 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputCheckResult:
-    """The result of checking one input, with the canonical encoding of the input's governance state.
+    """The result of checking one input of an intent.
 
-    If `usable` is `None`, `findings` reports what is wrong or missing.
+    Attributes:
+        usable: the verified input, or `None` if it can't be used. In that case, `findings` reports what is wrong or
+            missing.
+        state: the canonical encoding of the input's governance state (its owners, classes, and restrictions).
     """
 
     usable: VerifiedInput | None
@@ -178,9 +183,9 @@ def evaluate_vote_request(context: EvaluationContext) -> Evaluation | Evaluation
 
 
 def list_valid_code_statements(context: EvaluationContext) -> list[ValidCodeStatements]:
-    """Return the authorship and review statements that an evaluation would accept for each output group's code.
+    """Return the valid code reviews and authorship records for each group of an intent's outputs.
 
-    This selects the same statements as `evaluate_vote_request`, without evaluating any rules.
+    This selects the same records as `evaluate_vote_request`, without evaluating any rules.
     """
     adverse = _compute_adverse_effects(context)
     facts = _build_request_facts(context, adverse if adverse.has_effect() else NO_ADVERSE_EFFECTS)
@@ -226,10 +231,12 @@ def _compute_vote_expiry(context: EvaluationContext, adverse: AdverseEffects) ->
 def _intersect_evaluations(
     without_adverse: GroupTrace, with_adverse: GroupTrace, group: PartitionGroup
 ) -> GroupTrace:
-    """Combine the evaluations without and with adverse records, allowing only what both of them allow.
+    """Combine two evaluations of a group of outputs, allowing only what both of them allow.
 
-    The governance state and the weight come from `without_adverse`. The owners whose votes are required come from both
-    evaluations, so an owner that withdrew its advance consent must vote again.
+    One evaluation applies adverse records, such as revocations, and the other ignores them. The output's governance
+    state (owners, classes, and restrictions) and the intent's weight (support score) come from the evaluation that
+    ignores them. An owner must vote if either evaluation requires it, so an owner that withdrew its advance consent
+    must vote again.
     """
     full = build_full_extent(len(group.items), len(group.columns))
     live = tuple(sorted({*without_adverse.judgement.live, *with_adverse.judgement.live}))
@@ -254,11 +261,14 @@ def _evaluate_all_groups(
 
 
 def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) -> _RequestFacts:
-    """Check the vote request, credential chain, requester, evidence, and approvals, and return the results.
+    """Run the checks that apply to all of an intent's outputs, and return the results.
 
-    Records that an adverse record, such as a revocation, has disqualified are ignored. The requester needs a launch
-    ticket, unless it is automation that uses the node's own key. A missing ticket or credential defers the request, and
-    an invalid one refuses it. The request is also deferred if its tier or a voucher came from disqualified records.
+    The checks cover the vote request, the requester, the credential chain, the attestation evidence, and the approvals.
+    The requester needs a launch ticket, unless it is automation that uses the node's own key. A missing ticket or
+    credential defers the request, and an invalid one refuses it.
+
+    Records that have been disqualified, for example by a revocation, are ignored. The request is deferred if its tier
+    or one of its vouchers depended on such a record.
     """
     governance, intent, t = context.governance, context.intent, context.vote_request.body.t
     disqualified = adverse.voided
@@ -354,9 +364,9 @@ def _check_requester(
 def _group_statements_by_digest(
     context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[SignedStatement]]:
-    """Group the authorship and review statements by the digest of the code that they describe.
+    """Group code reviews and authorship records by the digest of the code that they describe.
 
-    At tier 1 and above, only digests that the attestation evidence is bound to are included.
+    If the step has tier 1 or above, only the code digests in its attestation evidence are included.
     """
     if context.governance.edition < Edition.FOURTH:
         return {}
@@ -537,9 +547,10 @@ def _check_trust_downgrades(
 
 
 def _check_extract_inputs(edition: Edition, read_assets: tuple[str, ...]) -> list[Finding]:
-    """Return a refusal for each input that is an extract, from the third protocol edition on.
+    """Return a refusal for each input that is an extract (a copy of tables made for an AI agent).
 
-    An extract has the class of the asset in its name, regardless of which data it was actually derived from.
+    An extract's class is taken from the asset in the extract's name, and may not reflect the data that it was actually
+    derived from. The check applies from version 3 of the evaluation rules on.
     """
     if edition < Edition.THIRD:
         return []
@@ -575,10 +586,11 @@ def _combine_outcomes(
 def _add_column_classes(
     facts: _RequestFacts, request: PartitionGroupFacts, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Add the columns' own and inherited classes to the governance state, and return the outcome and the state.
+    """Add an output's own and inherited column classes to its governance state (the metadata that votes agree on).
 
-    The outcome becomes a refusal if there are too many classes, or if the state can't identify the columns of a
-    withheld class. It becomes a deferral if an adverse record has disqualified a release that removed a class.
+    Return the updated outcome and state. The outcome becomes a refusal if there are too many classes, or if the state
+    can't record which columns have a withheld class. It becomes a deferral if a class was removed by an owner's waiver
+    that has since been disqualified, for example by a revocation.
     """
     context, group = facts.context, request.group
     classes, problem = compute_classes_to_record(context, group, request.inherited_classes, outcome)
@@ -611,7 +623,7 @@ def _check_parent_outputs(
 
 
 def _check_state_limits(owners: tuple[str, ...], inputs: Iterable[SourceVersion]) -> Iterator[Finding]:
-    """Refuse an output that would inherit more owners, classes, or restrictions than a governance state can store."""
+    """Refuse an output that would inherit more owners, classes, or restrictions than its record can store."""
     if len(owners) > OWNERS_MAX:
         yield refuse("owners_many", owners_max=OWNERS_MAX)
     states = [source.state for source in inputs]
@@ -624,7 +636,7 @@ def _check_state_limits(owners: tuple[str, ...], inputs: Iterable[SourceVersion]
 
 
 def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
-    """Turn a permitting outcome into a refusal if the output's governance state can't store its obligations."""
+    """Refuse an otherwise permitted output if it has more obligations than its record can store."""
     evaluation = trace.judgement
     permits = evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     if not permits or not has_too_many_restrictions(evaluation.state, evaluation.outcome.obligations):
@@ -639,10 +651,11 @@ def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
 
 
 def _compact_outcome(trace: GroupTrace) -> GroupTrace:
-    """Clear the fields that have no meaning in a deferral or a refusal.
+    """Clear the fields of an outcome that have no meaning in a deferral or a refusal.
 
-    These are the extent (the permitted partitions and columns), the obligations, and, in a refusal, the needs. This
-    must be the last step, because combining a deferral with another outcome uses the extents of both.
+    Both lose their permitted partitions, permitted columns, and obligations. A refusal also loses the requirements
+    (needs) that would unblock the step. Call this only after all outcomes have been combined, because combining them
+    uses a deferral's partitions and columns.
     """
     outcome = trace.judgement.outcome
     if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -654,11 +667,11 @@ def _compact_outcome(trace: GroupTrace) -> GroupTrace:
 
 
 def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionGroup) -> list[Finding]:
-    """Return the refusals that result from how an intent declares one group of outputs.
+    """Return the reasons to refuse one group of outputs because of how its intent declares the group.
 
     The intent must come from the asset's writer, list each partition and column only once, and stay within the scope of
-    its credential. A cross-coalition input is also refused if it understates its voucher or uses the name of another
-    member's asset.
+    its credential. An input from another coalition must not use the name of another member's asset, or be described
+    less restrictively than in its voucher.
     """
     context = facts.context
     intent = context.intent
@@ -692,14 +705,22 @@ def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionG
 def _check_group_inputs(
     facts: _RequestFacts, group: PartitionGroup
 ) -> tuple[list[VerifiedInput], list[Finding]]:
-    """Return the usable inputs of an output group, and any reasons to defer or refuse because of its inputs.
+    """Return the usable inputs of a group of outputs, and any reasons to defer or refuse because of the inputs.
 
-    One evaluation covers all partitions in the group. Therefore, if one partition has its own inputs, every partition
-    must have some, with the same set of governance states.
+    One evaluation covers all partitions in the group, so their inputs must be alike. If any partition has inputs of its
+    own, every partition must. Those inputs must have the same governance states (owners, classes, and restrictions) for
+    every partition.
 
-    An input is unusable if an adverse record disqualifies it, if records are missing, if it wasn't committed, or if it
-    didn't comply with a valid permit. An input is returned together with a refusal if it failed a check, or if its
-    content has no digest and the intent's member may not read such content.
+    An input is left out of the result in any of these cases:
+
+    - It has been disqualified, for example by a conflicting record.
+    - Some of its records are missing.
+    - It wasn't committed, or it didn't comply with a valid permit.
+
+    An input is returned, but with a refusal, in either of these cases:
+
+    - It failed a check.
+    - Its content has no digest, and the requesting member may not read such content.
     """
     inputs_by_partition = [output.inputs for output in group.items if output.inputs]
     input_ids = set(group.inputs).union(*inputs_by_partition)
@@ -767,11 +788,16 @@ def _check_unbound_content(
 def _compute_weight(
     facts: _RequestFacts, inputs: list[VerifiedInput]
 ) -> tuple[int, tuple[WeightContribution, ...]]:
-    """Return the intent's weight, a score of how well it is supported, and the contributions to that score.
+    """Return an intent's weight, a score of how well it is supported, and the contributions to that score.
 
-    The contributions are the highest-weighted authority class, a credential that continues an earlier credential, the
-    tier, and each other member that reported a passed check on the intent or an input. They are in parts per million,
-    and combine as 1 - (1-a)(1-b)...
+    Each of the following contributes:
+
+    - The requester's highest-weighted authority class.
+    - An earlier credential that the requester's current credential continues.
+    - The step's tier.
+    - Each other member that reported a passed check on the intent or on an input.
+
+    Contributions are in parts per million, and combine as 1 - (1-a)(1-b)...
     """
     if facts.chain is None:
         return 0, ()
@@ -798,7 +824,10 @@ def _compute_weight(
 
 
 def _collect_passed_input_checks(facts: _RequestFacts, inputs: list[VerifiedInput]) -> frozenset[str]:
-    """Return the asset checks that the inputs passed, counting only authors that may also report failures."""
+    """Return the asset checks that an intent's inputs passed.
+
+    A passed check counts only if its author would also be entitled to report a failure for that input.
+    """
     governance, t = facts.context.governance, facts.context.vote_request.body.t
     reporting_rights = ReportingRights(
         governance.epoch, governance.taxonomy, governance.observers, facts.dependency_records
@@ -830,9 +859,10 @@ def _check_minimum_weight(facts: _RequestFacts, weight: int) -> list[Finding]:
 def _build_output_state(
     facts: _RequestFacts, request: PartitionGroupFacts, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
-    """Build the governance state of an output, which inherits the restrictions of its inputs.
+    """Build an output's governance state: its tier, owners, classes, and the restrictions inherited from its inputs.
 
-    From the third protocol edition on, obligations that replace values, such as masking, aren't inherited.
+    Restrictions are the obligations under which the inputs were written. From version 3 of the evaluation rules on,
+    obligations that replace values, such as masking, aren't inherited.
     """
     intent = facts.context.intent
     # A replacement that has already been applied implies nothing about data derived from the result.

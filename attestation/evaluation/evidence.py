@@ -55,17 +55,18 @@ Freshness: TypeAlias = Literal["none", "fresh", "stale"]
 
 @dataclass(frozen=True, slots=True)
 class EvidenceResult:
-    """The result of appraising one piece of attestation evidence.
+    """The result of evaluating one piece of attestation evidence.
 
     Attributes:
-        executables: the AR4SI trustworthiness claim: 2 if the code matches reference values, 0 if there is nothing to
-            compare it with, and 33 if it was compared and didn't match.
-        freshness: `none` if the evidence contains no challenge.
-        context_key: for tier 2 and above, the key that must sign the output.
-        sources: the code digests that the evidence is bound to.
+        executables: whether the code was recognized, as a value from the IETF's AR4SI format: 2 if the code matches
+            reference values, 0 if there is nothing to compare it with, and 33 if it didn't match.
+        freshness: whether the evidence is provably recent. It is `none` if the evidence contains no challenge (a random
+            nonce from a member).
+        context_key: for tier 2 and above, the key that must sign the step's output.
+        sources: the digests of the code that the evidence covers.
         lines: the human-readable result of each check.
-        platform, firmware: the platform and firmware of a device with valid evidence, for publishers of reference
-            values.
+        platform, firmware: the device's platform digest and firmware version, set if its evidence is valid. A publisher
+            can use them as reference values.
     """
 
     tier: int
@@ -136,14 +137,17 @@ def appraise_evidence(
     t: int,
     edition: Edition,
 ) -> tuple[EvidenceResult, Finding | None]:
-    """Appraise the attestation evidence that a vote request lists for its intent, and return any refusal too.
+    """Determine a step's trust tier from its attestation evidence, and return the result and any refusal.
 
-    Without evidence, the step's description of its runtime is self-asserted and has tier 0. If the evidence is bound to
-    a different intent, key, or measured context, it was spliced in, and the request is refused.
+    Without evidence, the tier is 0. Evidence that was produced for a different intent, key, or set of measurements
+    causes a refusal.
 
-    Software evidence alone reaches tier 1, or tier 0 if the epoch has publishers and none of them recognizes the code.
-    From the third protocol edition on, the evidence of the first hardware device can reach a higher tier. The result
-    with the highest tier wins, and fresh evidence breaks ties.
+    Software evidence alone reaches tier 1. It gets tier 0 if the epoch has publishers and none of them recognizes the
+    code. From version 3 of the evaluation rules on, hardware evidence can reach a higher tier, but only the first
+    device is considered.
+
+    If the vote request lists several pieces of evidence, the one with the highest tier wins. In a tie, provably recent
+    evidence is preferred.
     """
     appraisal_context, results = (
         _AppraisalContext(dependency_records, epoch, t, intent.member, edition),
@@ -198,10 +202,11 @@ def matches_software(values: ReferenceValues, context: ContextMeasurement) -> bo
 
 
 def _appraise_software(context: ContextMeasurement, appraisal_context: _AppraisalContext) -> EvidenceResult:
-    """Compare the measured code and packages with reference values to find the highest tier that they allow.
+    """Compare a step's measured code and packages with reference values, and return the highest tier allowed.
 
-    A match allows any tier, and a coalition without publishers allows tier 1. To match, a single unexpired record that
-    is signed with a publisher's current key must list both the code and the packages. Without a match, the tier is 0.
+    A match allows any tier, and no match gives tier 0. If the coalition has no publishers, the limit is tier 1. For a
+    match, one record must list both the code and the packages. That record must be unexpired and signed with a
+    publisher's current key.
     """
 
     def build_result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
@@ -266,12 +271,16 @@ def _verify_device_evidence(
 def _add_device_checks(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
-    """Combine the software appraisal with the checks of a hardware device's evidence.
+    """Verify a hardware device's evidence, and combine the checks with the result for the step's software.
 
-    The lowest tier of any check applies. If several publishers list the platform, the most lenient publisher's
-    requirements apply. Invalid evidence has tier 0. A tier above 1 requires a recognized platform, a valid context key,
-    and any container image that the publisher requires. A TPM must also have decrypted challenges from f+1 other
-    members, where f is the number of tolerated faulty members.
+    The step gets the lowest tier that any check allows. Invalid evidence has tier 0. A tier above 1 requires all of the
+    following:
+
+    - A publisher lists the platform. If several do, the most lenient publisher's requirements apply.
+    - The attested process has a valid key for signing its output.
+    - The step runs in an allowed container image, if the publisher requires one.
+    - If the device is a TPM, it has decrypted challenges (random secrets) from f+1 other members, where f is the number
+      of faulty members that the coalition tolerates.
     """
     references = [record for record in appraisal_context.list_reference_values() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
@@ -379,9 +388,10 @@ def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
 def _check_tpm_enrollment(
     quoted: HardwareEvidence, evidence: Attestation, appraisal_context: _AppraisalContext
 ) -> CheckLine:
-    """Check that a quote's signing key is in the TPM that the endorsement certificate identifies.
+    """Check that the key that signed a TPM quote belongs to the TPM that the vendor certified.
 
-    Only that TPM can decrypt the other members' challenges, so the check counts the decrypted challenges.
+    Other members send challenges, which are secrets that only the certified TPM with that key can decrypt. The check
+    passes if the TPM decrypted the challenges of enough members.
     """
     tpm_id = compute_tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     decrypted_nonces = {sha256(secret) for secret in quoted.secrets}

@@ -1,8 +1,10 @@
 """Applies an export's column settings to the classes that its columns inherit.
 
-Declaring a column `plain` removes its inherited classes, and masking it removes the class `personal`. A setting removes
-a class only if every policy that may have assigned the class has the same setting, and no other owner of the inputs has
-its own rules. Otherwise the column keeps its class, so that those rules aren't weakened.
+Declaring a column `plain` removes its inherited classes, and masking it removes the class `personal`. So that a setting
+can't weaken someone else's rules, it removes a class only if both of the following are true:
+
+- Every policy that may have assigned the class has the same setting.
+- No owner of the inputs, other than the writer, has rules of its own.
 
 Spec: docs/spec/lineage.md section 6.2.
 """
@@ -84,10 +86,11 @@ class _ExportSettings:
     def _is_set_by_relevant_policies(
         self, label: Label, has_setting: Callable[[ExportSettings], bool]
     ) -> bool:
-        """Check whether the policies agree on an export setting that would remove the column class in `label`.
+        """Check whether the policies agree on an export setting, such as `plain`, that removes a column class.
 
-        At least one policy must have the setting, as must every policy that may have assigned the class. The result is
-        always false if another owner of an input has its own rules.
+        `label` is the class, paired with the asset in which it was assigned. Every policy that may have assigned the
+        class must have the setting, and at least one policy must have it. The result is always false if an input's
+        owner, other than the writer, has rules of its own.
         """
         if self._has_other_owner_with_rules:
             return False
@@ -109,10 +112,10 @@ class _ExportSettings:
         )
 
     def apply_to_declared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """Apply the export settings to the inherited classes of an output that declares its columns.
+        """Apply the export settings to the inherited column classes of an output that declares its columns.
 
-        Rules don't see the classes of a `plain` column. They do see the classes of a column whose values are replaced
-        (masked), because they may select that column by class.
+        A `plain` column loses its inherited classes before rules are evaluated. A masked column keeps them during
+        evaluation, because a rule may select that column by class.
         """
         listed = get_listed_column_classes(self._governance, self._group.asset)
         evaluated, recorded, withheld_labels = (dict[str, tuple[Label, ...]]() for _ in range(3))
@@ -139,10 +142,10 @@ class _ExportSettings:
         return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=withheld_labels)
 
     def apply_to_undeclared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """Apply the export settings to the inherited classes of an output that declares no columns.
+        """Apply the export settings to the inherited column classes of an output that declares no columns.
 
-        A governance state may merge the same class from several origin assets, so a column is exempted from a class
-        either for all of its origins or for none.
+        A column can inherit the same class from several upstream assets, and records may merge those copies into one. A
+        class is therefore removed from a column only if every copy can be removed.
         """
         by_class = defaultdict[str, list[Label]](list)
         for label in inherited_classes.keys_by_label:

@@ -1,12 +1,18 @@
-"""Propagates column classes from a step's inputs to its output, by column name and by declared source columns.
+"""Propagates column classes from a step's inputs to its output.
 
-An inherited class is added to the class that a policy assigns to the column. Rules evaluate the column once for each
-class, so inheritance can only withhold more. A class stops propagating if a policy entry lists the column, or if the
-owners release the output. The `column_classes` of the output's own entry are treated as if they came from an input.
+An output column inherits classes from input columns with the same name, and from the source columns that the intent
+declares for it. These add to the class that a policy assigns to the column. Rules evaluate the column once for each
+class, so inheritance can only withhold more.
 
-In this module, a *label* is a class together with the asset in which it was assigned, and a column's *key* is a short
-hash of its name. An asset's *listing* is the `columns` setting of its policy entries, which matches exact names. Its
-*patterns* (the specification's *naming*) are the `column_classes` setting, which allows wildcards.
+A class stops propagating if the output's policy entry lists the column, or if the input's owners waive their right to
+consent. Classes from the output's own `column_classes` setting are treated as if they came from an input.
+
+This module uses the following terms:
+
+- *label*: a class, paired with the asset in which it was assigned.
+- *key*: a short hash of a column's name.
+- *listing*: the `columns` setting of an asset's policy entries, which matches exact names.
+- *patterns*: the `column_classes` setting, which allows wildcards. The specification calls it the *naming*.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -75,7 +81,9 @@ class InheritedClasses:
     """
 
     def build_undeclared_column_facts(self, purpose_columns: frozenset[str]) -> tuple[ColumnFacts, ...]:
-        """Return placeholder column facts, by class, so that rules can evaluate an output that declares no columns.
+        """Return placeholder columns on which to evaluate rules for an output that declares no columns.
+
+        The placeholders have no names. Each stands for columns that have one inherited class.
 
         Args:
             purpose_columns: the columns that the policy lists for the intent's purpose.
@@ -100,9 +108,14 @@ def propagate_column_classes(
 ) -> InheritedClasses:
     """Return the column classes that an output inherits from its inputs or gets from its own definition.
 
-    Columns inherit by case-insensitive name, and from the source columns that the intent declares for them. An input
-    passes on nothing if all of its owners have released this output. A declared column loses a class if every policy
-    that may have assigned the class lists that column. The result is empty before the third protocol edition.
+    A column inherits from input columns with the same name (case-insensitive), and from the source columns that the
+    intent declares for it. There are two exceptions:
+
+    - An input passes on nothing if all of its owners have waived their right to consent to this output.
+    - A declared column doesn't inherit a class if every policy that may have assigned the class lists that column for
+      the output.
+
+    The result is empty before version 3 of the evaluation rules.
     """
     governance = context.governance
     if governance.edition < Edition.THIRD:
@@ -159,9 +172,9 @@ def propagate_column_classes(
 
 
 def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
-    """Return the columns that are exempt from the `column_classes` patterns of `asset`.
+    """Return the columns of `asset` to which the policies' `column_classes` patterns don't apply.
 
-    A column is exempt if every policy that has such patterns for the asset declares it `plain` there.
+    A column is exempt if it is declared `plain` in every `column_classes` setting that has patterns for the asset.
     """
     if governance.edition < Edition.FIFTH:
         return []
@@ -190,14 +203,17 @@ def _compute_declared_column_labels(
     source_keys: Mapping[bytes, set[bytes]],
     noted_labels: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
-    """Return the labels (class and origin asset) of each column that an output declares.
+    """Return the classes of each column that an output declares, each paired with the asset that it came from.
 
-    A column inherits labels by its name or from its source columns, and also gets those that the intent specifies. It
-    loses an inherited label if every policy that may have assigned the label lists the column.
+    A column inherits classes from input columns with the same name, and from its declared source columns. It also gets
+    the classes that the intent specifies. It loses an inherited class if every policy that may have assigned the class
+    lists the column for this output.
 
-    From the fourth protocol edition on, a name also matches without a join suffix, and by wildcards. From the fifth
-    edition on, a column is exempt from the asset's own `column_classes` if every policy with that setting declares it
-    `plain` there.
+    Later versions of the evaluation rules add to this:
+
+    - From version 4 on, names also match by wildcard, and after removing a suffix that a join added.
+    - From version 5 on, the output's own `column_classes` patterns don't apply to a column that every such setting
+      declares `plain`.
     """
     own_listing = get_listed_column_classes(governance, group.asset)
     if not (input_labels or noted_labels or own_listing):
@@ -261,10 +277,10 @@ def may_have_assigned_class(bundle: CompiledPolicy, label: Label) -> bool:
 
 
 def find_plain_column_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
-    """Return the keys of the columns of `asset` that the policies agree to declare `plain` by name.
+    """Return the name hashes of the columns of `asset` that the policies agree to declare `plain`.
 
-    At least one policy must declare the column `plain`, as must every policy that may have assigned the class in
-    `label`.
+    `label` is a column class, paired with the asset in which it was assigned. Every policy that may have assigned that
+    class must declare the column `plain` by name, and at least one policy must do so.
     """
 
     def get_plain_keys(bundle: CompiledPolicy) -> set[bytes]:
@@ -286,13 +302,15 @@ def collect_input_column_classes(
 ) -> ColumnsByLabel:
     """Return the column classes that the inputs in `sources` pass on to an output.
 
-    An input version has the classes in its governance state, plus those that the current policies assign to its asset.
-    The classes are limited to the version's permitted columns or, failing that, to its recorded columns, if any are
-    known. An earlier output of the same intent doesn't pass on the classes that its permit withholds.
+    An input version passes on its recorded classes, plus those that the current policies assign to its asset. Only
+    columns that the version has are considered. These are taken from its permit if possible, and otherwise from its
+    materialization record. If neither lists any columns, all of its classes are passed on.
+
+    If an input is an earlier output of the same step, it doesn't pass on the classes that are withheld from it.
 
     Args:
-        output_patterns: the output's `column_classes` patterns. Input columns that match get the patterns' labels under
-            their own keys, so that the governance state shows which columns a wildcard withheld.
+        output_patterns: the output's `column_classes` patterns. Each input column that matches a pattern is listed
+            individually, so that the output's record shows which columns a wildcard withheld.
     """
     input_labels: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
@@ -348,7 +366,10 @@ def _narrow_to_present_columns(
     *,
     is_declared: bool,
 ) -> None:
-    """Update `keys_by_label` in place, so that each label has only the keys of the columns in `names` that carry it."""
+    """Limit a version's column classes to the columns that the version actually has, which are given in `names`.
+
+    `keys_by_label` maps each (class, origin asset) pair to hashes of column names, and is updated in place.
+    """
     is_fifth = governance.edition >= Edition.FIFTH
     present_keys = {compute_column_key(name) for name in names}
     # If the columns were declared, each was already evaluated under its own name when the state was built.
@@ -372,11 +393,13 @@ def _match_column_patterns(
     names: Collection[str],
     asset: str = "",
 ) -> dict[Label, set[bytes]]:
-    """Return, for each (class, origin asset) label, the keys of the columns in `names` that match its patterns.
+    """Match the column names in `names` against `column_classes` patterns.
+
+    Return a mapping from each (class, origin asset) pair to the hashes of the names that match.
 
     Args:
-        asset: if given, a column is omitted if every policy with patterns for this asset lists the column explicitly or
-            exempts it.
+        asset: if given, the policies that have patterns for this asset are consulted. A column is omitted if all of
+            them list it by exact name, or if all of them declare it `plain`.
     """
     pattern_policies = (
         b for b in governance.policies if pattern_labels and asset and _group_pattern_keys_by_class(b, asset)
@@ -474,10 +497,10 @@ def get_policy_column_classes(governance: Governance, asset: str) -> ColumnsByLa
 
 
 def unpack_column_classes(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
-    """Expand the column class entries of a governance state into a mapping from label to column keys.
+    """Decode a version's recorded column classes into a mapping from (class, origin asset) to column name hashes.
 
-    An entry may refer to a policy's column list by its digest. If the policies no longer contain that list, every
-    column gets the entry's class.
+    To save space, a recorded class may refer to a policy's column list by digest. If the policies no longer contain
+    that list, every column gets the class.
     """
     keys_by_label: ColumnsByLabel = defaultdict(set)
     for entry in entries:
@@ -497,12 +520,14 @@ def get_column_labels(
     *,
     state_asset: str = "",
 ) -> dict[str, tuple[Label, ...]]:
-    """Return the labels (class and origin asset) that a governance state's `entries` assign to each of `columns`.
+    """Return the classes of each of `columns`, each paired with the asset in which it was assigned.
 
     Args:
-        asset: if given, the labels from this asset's `column_classes` patterns are included.
-        state_asset: the asset that the state belongs to, for use when its patterns shouldn't be included. If neither
-            asset is given, no column is exempt.
+        entries: the column classes that are recorded for a version.
+        asset: the version's asset. If given, the classes from its `column_classes` patterns are added, and the columns
+            that are exempt from a class for this asset don't get that class.
+        state_asset: an alternative to `asset` that applies the recorded exemptions without adding classes from
+            patterns. If neither is given, no column is exempt.
     """
     state_labels = _group_labels_by_key(unpack_column_classes(governance, entries))
     pattern_labels = _group_labels_by_key(
@@ -530,9 +555,10 @@ def get_column_labels(
 def _build_output_class_entries(
     context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassifiedColumns, ...]:
-    """Return the column class entries for an output's governance state.
+    """Return the column classes to record for an output, in their encoded form.
 
-    A declared column that is withheld has only its labels from `withheld_labels`.
+    A declared column that is withheld is recorded only with the classes that `inherited_classes.withheld_labels` lists
+    for it.
     """
     governance = context.governance
     permitted_columns = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
@@ -558,12 +584,16 @@ def pack_column_classes(
     keys_by_label: Mapping[Label, set[bytes]],
     budget_bytes: int = COLUMN_CLASSES_BYTES_MAX,
 ) -> tuple[ClassifiedColumns, ...]:
-    """Encode column classes as governance state entries, reducing their precision if they are too large.
+    """Encode column classes for storage in a record, reducing their precision if they are too large.
 
-    No column ever loses a class. Above `budget_bytes`, the origin assets are dropped. If the entries still exceed the
-    state's own size limit, long column lists that also appear in a policy are replaced by a digest. As a last resort,
-    the largest classes are assigned to every column. The result can still be too large if there are more classes than a
-    state can store.
+    No column ever loses a class. These steps are tried in order:
+
+    1. If the encoding exceeds `budget_bytes`, omit the asset that each class came from.
+    2. If it still exceeds the record's own size limit, replace long column lists that also appear in a policy with a
+       digest.
+    3. As a last resort, assign the classes with the most columns to every column, so that they need no list.
+
+    The result can still be too large if there are more classes than a record can store.
     """
     remaining = {label: keys for label, keys in keys_by_label.items() if keys}
     entries = _build_state_entries(remaining, {})
@@ -596,9 +626,10 @@ def _sort_labels_by_size(keys_by_label: Mapping[Label, set[bytes]]) -> list[Labe
 def _merge_labels_by_class(
     keys_by_label: Mapping[Label, set[bytes]], listing_digests: Mapping[Label, bytes]
 ) -> dict[Label, set[bytes]]:
-    """Merge the (class, origin asset) labels that share a class, except for the labels in `listing_digests`.
+    """Merge the column sets that have the same class but come from different assets, to save space.
 
-    A merged label keeps its origin asset only if the class has a single origin.
+    Each set is keyed by a (class, origin asset) pair. A merged set has no origin asset. Pairs that appear in
+    `listing_digests` are never merged.
     """
     origins = Counter(label[0] for label in keys_by_label if label not in listing_digests)
     merged: ColumnsByLabel = defaultdict(set)
@@ -629,7 +660,7 @@ def _fits_in_state(entries: Sequence[ClassifiedColumns], bytes_max: int = COLUMN
 def compute_classes_to_record(
     context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
-    """Return the column class entries to record for an output, and a refusal if its state can't represent them."""
+    """Return the column classes to record for an output, and a refusal if a record can't represent them."""
     if context.governance.edition < Edition.THIRD:
         return (), None
     entries = _build_output_class_entries(context, group, inherited_classes, outcome)

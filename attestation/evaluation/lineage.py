@@ -1,8 +1,10 @@
-"""Verifies an input version against its permit and start record, and returns its governance state.
+"""Verifies that an input version was written as permitted, and returns its owners, classes, and restrictions.
 
-An input is valid if it was committed exactly as its permit allowed, and valid votes justify that permit. Its governance
-state then comes from the voters rather than from the writer. By induction, no earlier ancestor needs to be read
-(docs/spec/lineage.md section 3). This module also refuses inputs from another preview environment.
+An input is valid if it was committed exactly as its permit allowed, and valid votes justify that permit. The returned
+facts, called the governance state, therefore come from the voters rather than from the writer. Those voters verified
+the input's own inputs, so no earlier ancestor needs to be read (docs/spec/lineage.md section 3).
+
+This module also refuses inputs from another preview environment.
 """
 
 from __future__ import annotations
@@ -172,12 +174,16 @@ def find_materialization_problem(
 ) -> Finding | None:
     """Return a refusal if a materialization record doesn't comply with a valid permit, or `None` if it does.
 
-    The step must have started before the permit expired, and within the intent's maximum number of attempts. The
-    version must be one that the permit covers, use only allowed columns and inputs, have the governance state that the
-    permit specifies, and be signed with the attested context key if there is one.
+    All of the following must be true:
+
+    - The step started before the permit expired, and within the intent's maximum number of attempts.
+    - The permit covers the version, and allows its columns and inputs.
+    - The version has the governance state (owners, classes, and restrictions) that the permit specifies.
+    - If the permit specifies the key of an attested process, the version is signed with that key.
 
     Args:
-        check_permit: `find_permit_problem`, or a replacement that adds checks or caches its results.
+        check_permit: the function that verifies the permit's votes. It is `find_permit_problem`, or a replacement that
+            adds checks or caches the results.
     """
     if not has_body_type(permit, Permit) or not has_body_type(intent, Intent):
         return refuse("lineage_wrong", asset=materialization.body.asset)
@@ -236,7 +242,11 @@ def _is_parent_version(
     intent: Intent,
     group: PartitionGroup,
 ) -> bool:
-    """Check whether `version` is a committed version of a parent asset of `child`, written under the same permit."""
+    """Check whether `version` is an earlier output of the same step that the version `child` may be derived from.
+
+    It must be committed, be written under the same permit as `child`, and belong to an asset that the intent declares
+    as a parent of `child`.
+    """
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
@@ -248,10 +258,11 @@ def _find_content_problem(
     permitted: PermittedPartition,
     records: Mapping[bytes, AnyRecord],
 ) -> Finding | None:
-    """Return a refusal if a version's columns, inputs, or governance state violate its permit, or else `None`.
+    """Return a refusal if a version's columns, inputs, or metadata violate its permit, or else `None`.
 
-    An input that the intent doesn't list must be a committed version of a parent output under the same permit. The
-    content must be signed only if the permit specifies a context key.
+    The metadata is the version's governance state, such as its owners, classes, and restrictions. Each input must
+    either be listed in the intent, or be a committed parent output of the same step under the same permit. If the
+    permit specifies the key of an attested process, the content must also be signed with that key.
     """
     body, group, claim = materialization.body, permitted.group, permitted.claim
     if extra_columns := permitted.find_disallowed_columns(body.content.columns):
@@ -288,12 +299,18 @@ def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
 
 
 def compute_output_state(claim: Claim) -> GovernanceState:
-    """Return the governance state of an output written under `claim`, with its obligations added as restrictions."""
+    """Return the governance state (owners, classes, and restrictions) that an output must record.
+
+    `claim` is the part of the permit that applies to the output. The claim's obligations are added to the restrictions.
+    """
     return add_obligations_to_state(claim.state, claim.obligations)
 
 
 def add_obligations_to_state(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
-    """Return a copy of `state` as an output records it, with `obligations` added to the restrictions."""
+    """Return the governance state (owners, classes, and restrictions) to record for an output.
+
+    The result is a copy of `state` with `obligations` added to the restrictions, and without the attested signing key.
+    """
     return msgspec.structs.replace(
         state, restrictions=merge_reasons(state.restrictions, obligations), context_key=b""
     )

@@ -95,9 +95,10 @@ def find_latest_owner_policies(
 
 
 def is_owner_vote_required(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
-    """Check whether an owner must cast a supporting vote before its data of `data_classes` can be used.
+    """Check whether an owner must vote for a step before the step may use that owner's data.
 
-    The vote is required unless the owner's policy gives unexpired advance (`standing`) consent for every class.
+    The vote is required unless the owner's policy gives unexpired advance consent (mode `standing`) for each of the
+    data's classes.
     """
     if policy is None:
         return True

@@ -1,8 +1,7 @@
 """Builds the facts that Cedar rules read about a group of outputs, and evaluates policies and owners' rules.
 
-Each policy bundle in the epoch classifies the asset and its columns with its own classification table. An owner's rules
-see the same facts as the first bundle that classifies the asset. The outcomes are combined by their meet, which allows
-only what all of them allow.
+Each policy in the epoch assigns its own classes to the asset and its columns. An owner's rules see the classes from the
+first policy that covers the asset. The combined outcome allows only what every policy and every owner's rules allow.
 
 Spec: docs/spec/judgement.md step 8.
 """
@@ -73,10 +72,10 @@ class PartitionGroupFacts:
 
 
 def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
-    """Evaluate every policy bundle in the epoch, and the rules of every owner of an input.
+    """Evaluate a group of outputs against every policy in the epoch, and against the rules of each input's owners.
 
-    Owners' rules see the classes from the first bundle that covers the asset, or from the first bundle if none covers
-    it. If any evaluation fails, the result is a single fault, and the voter abstains.
+    Owners' rules see the classes from the first policy that covers the asset. If no policy covers it, they use the
+    epoch's first policy. If any evaluation fails, the result is a single `EvaluationFault`, and the voter abstains.
     """
     traces: list[PolicyTrace] = []
     bundles = request.context.governance.policies
@@ -111,7 +110,7 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
 def _build_column_facts(
     columns: tuple[str, ...], column_classes: tuple[ColumnClass, ...], purpose_columns: frozenset[str]
 ) -> tuple[ColumnFacts, ...]:
-    """Return the facts that rules read about `columns`, as one policy bundle classifies them.
+    """Return the facts that rules read about each of `columns`, using the classes that one policy assigns.
 
     The result is cached, because intents for the same asset declare the same columns.
     """
@@ -123,7 +122,7 @@ def _build_column_facts(
 
 
 def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
-    """Build the Cedar evaluation request for a group of outputs, using the classification in `bundle`."""
+    """Build the Cedar evaluation request for a group of outputs, using the classes that one policy assigns."""
     context, group, chain = request.context, request.group, request.chain
     intent = context.intent
     rule = bundle.find_asset_rule(group.asset)

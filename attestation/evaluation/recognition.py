@@ -40,7 +40,7 @@ VoucherKey = tuple[str, bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class AcceptedVoucher:
-    """A valid voucher, with the recognition of its source coalition under which it was accepted."""
+    """A valid voucher, with the policy setting that recognizes the coalition that issued it."""
 
     record: VerifiedRecord[Voucher]
     recognition: Recognition
@@ -54,9 +54,10 @@ class AcceptedVoucher:
 def accept_voucher(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
 ) -> AcceptedVoucher | None:
-    """Return the voucher with its recognition and quorum if it is valid at time `t`, or else `None`.
+    """Validate a voucher at time `t`, and return it as an `AcceptedVoucher`, or `None` if it is invalid.
 
-    Adverse records, such as revocations, aren't considered.
+    The result includes the members that signed the voucher, and the policy setting that recognizes their coalition.
+    Revocations and similar records aren't considered.
     """
     statement = record.body.statement
     recognition = governance.get_active_recognitions(t).get(statement.coalition)
@@ -88,7 +89,10 @@ def index_valid_vouchers(
 def compute_voucher_key(
     intent: VerifiedRecord[Intent], group: PartitionGroup, crossing: Crossing
 ) -> VoucherKey | None:
-    """Return the key that a voucher must cover for `crossing`, or `None` if it specifies no source coalition."""
+    """Return the lookup key of the voucher that an input from another coalition needs.
+
+    Return `None` if the input's description (`crossing`) doesn't specify a coalition that would vouch for it.
+    """
     if crossing.vouched is None:
         return None
     entry = compute_voucher_entry(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
@@ -118,9 +122,11 @@ def iter_crossings_needing_vouchers(
     groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
 ) -> Iterator[tuple[str, bytes, VoucherKey]]:
-    """Yield the cross-coalition inputs that need a voucher for `groups`, including those of the groups' inputs.
+    """Yield the inputs from other coalitions that need a voucher before the output `groups` can be written.
 
-    Each item is a tuple of the asset that the data was imported into, the data's origin, and the voucher key.
+    This includes indirect inputs: if a direct input was itself derived from vouched data, that data is yielded too.
+    Each item is a tuple of the asset that the data was imported into, an identifier of the source versions, and the
+    voucher's lookup key.
     """
     inputs = filter_by_body_type(
         MaterializationRecord, map(find, sorted({i for group in groups for i in group.collect_input_ids()}))
@@ -147,7 +153,7 @@ def iter_crossings_needing_vouchers(
 
 @dataclass(frozen=True, slots=True)
 class VouchedOrigins:
-    """The origins of cross-coalition data that a quorum vouched for, and the asset that the data was imported into."""
+    """A voucher, the versions from another coalition that it covers, and the asset that they were imported into."""
 
     asset: str
     origins: tuple[bytes, ...]
@@ -160,14 +166,19 @@ def list_vouched_origins(
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
 ) -> list[VouchedOrigins]:
-    """Return the vouchers that a permit depends on for `groups`, each with the data origins that it covers.
+    """Return the vouchers that a permit depends on for the output `groups`, each with the data that it covers.
 
-    A voucher is included if, at the permit's time, it hadn't expired, its coalition was recognized, and a quorum of
-    that coalition had signed it. The cross-coalition data upstream of vouched inputs is included. Revocations aren't
-    considered.
+    This includes vouchers for data from other coalitions that the inputs were derived from. A voucher counts if all of
+    the following were true when the permit was issued:
+
+    - The voucher hadn't expired.
+    - Its coalition was recognized.
+    - A quorum of that coalition had signed it.
+
+    Revocations aren't considered.
 
     Args:
-        governance: the governance of the permit's epoch.
+        governance: the permit's epoch, with its taxonomy and policies.
     """
     vote_request, intent = find(permit.ask), find(permit.intent)
     if (
@@ -220,7 +231,10 @@ def translate_state(
 
 
 def is_at_least_as_restrictive(state: GovernanceState, other: GovernanceState) -> bool:
-    """Check whether the governance state `state` imposes every requirement that `other` does."""
+    """Check whether data described by `state` is subject to every requirement of data described by `other`.
+
+    Both are governance states, which list the data's tier, owners, classes, and restrictions.
+    """
     classes_on_all_columns = {entry.column_class for entry in state.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)
     for entry in state.column_classes:

@@ -1,9 +1,8 @@
 """Decides whose failed checks, disputes, and quarantines count against a version or another record.
 
-A report is an adverse record that has an outcome: a failed check, a dispute, or a quarantine. A report by an
-organization or its node is attributed to the organization. A person or an agent can report only within the scope of
-their credential. If that credential is revoked, their reports stop counting, because otherwise one lost key could block
-an asset forever.
+These three kinds of record are called reports. A report by an organization or its node is attributed to the
+organization. A person or an agent can report only within the scope of their credential. If that credential is revoked,
+their reports stop counting, because otherwise one lost key could block an asset forever.
 
 Spec: docs/spec/decision.md section 3.
 """
@@ -79,9 +78,9 @@ def collect_author_credentials(
 
 
 def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyRecord, ...]:
-    """Return `report` followed by the chain of credentials that authorizes its author.
+    """Return a report, such as a failed check, followed by the chain of credentials that authorizes its author.
 
-    Reports by organizations and nodes don't depend on a credential.
+    If an organization or a node signed the report, there is no such chain, and only the report is returned.
     """
     path = [report]
     while report.role == "subject" and len(path) <= CHAIN_MAX:
@@ -108,10 +107,11 @@ def may_report(record: AnyRecord, target: AnyRecord, reporting_rights: Reporting
 
 
 def _is_within_credential(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
-    """Check whether the report's author had a valid credential chain, at the report's time, that covers `target`.
+    """Check whether a person's or agent's credential allows them to report a failure of the record `target`.
 
-    A credential covers the target if it allows observing or materializing all of the affected assets. With a valid
-    chain, the key that signed a record may always report on that record.
+    The credential chain must have been valid when the report was signed. The credential must allow observing or
+    materializing every asset that `target` is about. That second condition is waived if the same key signed both the
+    report and `target`.
     """
     if record.authority is None:
         return False

@@ -1,8 +1,10 @@
 """Decides which code reviews and authorship statements are valid, and whether an AI agent wrote the code.
 
-A requester can omit statements from a vote request, and an agent doesn't have to sign its work. Code is therefore
-treated as an agent's unless a person in the writer's organization has signed as its author, and each review lists the
-authors that its signer knew about.
+Authorship can be hidden, because a requester can omit statements from a vote request, and an agent doesn't have to sign
+its work. There are two safeguards:
+
+- Code is treated as an agent's unless a person in the writer's organization has signed as its author.
+- Each review lists the authors that the reviewer knew about.
 
 Spec: docs/spec/reviews.md.
 """
@@ -123,13 +125,15 @@ def select_code_statements(
     group: PartitionGroup,
     requester: CredentialChain,
 ) -> ValidCodeStatements:
-    """Return the reviews and authorship statements that apply to the code of one of the intent's output groups.
+    """Return the reviews and authorship statements that apply to the code for one group of an intent's outputs.
 
-    The caller must check that the attestation evidence includes the group's code digest.
+    A review is ignored in any of these cases:
 
-    A review is ignored if its signer's credential chain contains an agent, or shares a subject or key with the chain of
-    the requester or an author. It is also ignored if a statement from the signer's own organization lists someone in
-    that chain as an author.
+    - The reviewer's credential chain contains an agent.
+    - That chain has a holder or key in common with the chain of the requester or of an author.
+    - A statement from the reviewer's own organization lists someone in that chain as an author.
+
+    The caller must check that the step's attestation evidence includes the digest of this code.
     """
     names, realm, purpose = list_matchable_names(group.asset), intent.header.realm, intent.body.purpose
     relevant_statements = [
@@ -164,11 +168,15 @@ def find_reviewer_problem(
     relevant_statements: Sequence[SignedStatement],
     requester: CredentialChain | None,
 ) -> str | None:
-    """Return why `reviewer` can't review the code, regardless of their credential's scope, or `None` if they can.
+    """Return the reason why `reviewer` may not review some code, or `None` if they may.
+
+    Agents, the requester, and the code's authors may not review it. The scope of the reviewer's credential isn't
+    checked.
 
     Args:
-        relevant_statements: the statements about the code. Only reviews from the reviewer's own organization can list
-            the reviewer as an author, so that a partner can't prevent them from reviewing.
+        relevant_statements: the code's reviews and authorship statements. A review can list the code's authors, but
+            that disqualifies the reviewer only if the review comes from their own organization. Otherwise, a partner
+            could prevent them from reviewing.
     """
     if any(link.body.subject_kind == "agent" for link in reviewer.links):
         return BY_AGENT

@@ -1,11 +1,11 @@
 """Tallies votes into a permit, a refusal, or a deferral, and verifies the votes behind a permit or refusal.
 
-- A permit is a set of claims (what each group of outputs may write) with a quorum of votes that each support all of it.
-- A refusal is a quorum of votes that each refuse every group of outputs.
-- Otherwise the vote request is deferred. A deferral has no certificate of votes.
+- A permit states what each group of outputs may write. It needs a quorum of votes that each support the whole permit.
+- A refusal needs a quorum of votes that each refuse every group of outputs.
+- Otherwise the vote request is deferred. A deferral needs no supporting votes.
 
-The node that assembles a permit may choose which votes to include. That gives it no advantage, because each vote on its
-own approves the claims.
+The node that assembles a permit may choose which votes to include. That gives the node no advantage, because every
+included vote must approve the whole permit.
 
 Spec: docs/spec/decision.md section 5.
 """
@@ -98,9 +98,10 @@ def select_countable_votes(
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
 ) -> tuple[VoteRecord, ...]:
-    """Return the well-formed votes that are valid at the request's time, at most one per organization and key.
+    """Return the votes that count toward a decision, with at most one per organization and one per key.
 
-    If an organization cast several votes, the vote with the smallest ID counts. A second vote is proof of misbehavior.
+    A vote must be well-formed, and valid at the time of the vote request. If an organization cast several votes, which
+    is misbehavior, only the vote with the smallest ID counts.
     """
     by_member: dict[str, VoteRecord] = {}
     for vote in sorted(votes, key=lambda vote: vote.id):
@@ -164,15 +165,16 @@ def tally_votes(
 ) -> Tally:
     """Tally the votes received so far into a permit, a refusal, or an undecided result.
 
-    The result depends only on the set of votes. It is a refusal if a quorum refuses every group of outputs. Otherwise
-    it permits the most that a single quorum supports, together with the owners who must consent. If that is nothing,
-    the request is undecided.
+    The result is a refusal if a quorum refuses every group of outputs. Otherwise, it is the most permissive permit that
+    one quorum supports and that has the votes of all owners who must consent. If there is no such permit, the request
+    is undecided.
 
-    One valid vote counts per member and key. The supporters of an output group must agree on its governance state.
+    The order of the votes doesn't matter, and only one valid vote counts per member and per key. The voters that
+    support a group of outputs must agree on its governance state (owners, classes, and restrictions).
 
     Args:
-        double_voters: the members that are proven to have cast two votes. A permit includes a quorum of votes from
-            other members, so that no node with the proof blocks it. These members must still consent as owners.
+        double_voters: the members that are proven to have cast two votes. They don't count toward a permit's quorum,
+            because a node that has the proof would then block the permit. Their consent as owners is still required.
     """
     valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
     refusing_votes = [vote for vote in valid_votes if _refuses_all_groups(vote)]
@@ -209,9 +211,10 @@ def find_pending_needs(
     epoch: EpochState,
     double_voters: frozenset[str] = frozenset(),
 ) -> UndecidedTally | None:
-    """Return an undecided tally if a permit omits some outputs of a step that must write all of them together.
+    """Return an undecided result if a permit covers only some outputs of a step that must write all or none.
 
-    Return `None` if the permit covers all output groups, or if one of its votes refuses an omitted group.
+    Return `None` if the permit covers all of the outputs. Also return `None` if one of the permit's votes refuses an
+    omitted output.
     """
     omitted_groups = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
     if not omitted_groups or omitted_groups & find_refused_groups(permitted.votes):
@@ -251,8 +254,9 @@ def can_permit_improve(
 def find_contradicted_voters(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
     """Return the members whose votes may be dishonest because they differ from a provably honest vote.
 
-    At most `epoch.faults` members are dishonest, so any larger group of identical votes includes an honest member. A
-    vote is contradicted if it isn't in such a group, although such a group exists for the same evaluation engine.
+    At most `epoch.faults` members are dishonest. If more members than that cast identical votes, their vote is
+    therefore honest. A member is returned if it used the same evaluation engine as those members, but cast a different
+    vote that lacks such support.
     """
     voters: dict[_VoteContent, list[str]] = {}
     for vote in votes:
@@ -278,15 +282,15 @@ def _find_best_permit(
 ) -> PermitTally | None:
     """Return the most permissive permit that some quorum of `votes` supports, or `None` if there is none.
 
-    Permits are ranked by partitions, outcome, columns, fewest obligations, and latest expiry. An output group is
-    permitted only if all supporters permit it with the same governance state, and the supporters include the owners who
-    must consent.
+    Permits are ranked by most partitions, most permissive outcome, most columns, fewest obligations, and latest expiry.
+    For a group of outputs to be permitted, all supporting voters must allow it and agree on its governance state
+    (owners, classes, and restrictions). Those voters must include the owners who must consent.
 
     Args:
         quorum: how many of `votes` are required.
         pending_voters: members that haven't voted. They are assumed to support anything, to show what their votes could
             change.
-        double_voters: members whose votes don't count toward the quorum.
+        double_voters: members that voted twice, whose votes don't count toward the quorum.
     """
     if len(votes) < quorum:
         return None
@@ -333,17 +337,17 @@ def _build_joint_permit(
     pending_voters: frozenset[str],
     double_voters: frozenset[str],
 ) -> PermitTally | None:
-    """Return the permit that all of `votes` support, or `None` if they jointly support no output group.
+    """Return the permit that all of `votes` support, or `None` if there is no group of outputs that they all allow.
 
-    A group is permitted if every vote permits it with the same governance state, and the owners who must consent
-    (`live`) are among the voters. The permit covers the partitions and columns that all votes allow, and has the
-    obligations of every vote.
+    A group is permitted if every vote allows it, and all votes agree on its governance state (owners, classes, and
+    restrictions). The owners who must consent must also be among the voters. The permit covers the partitions and
+    columns that all votes allow, and has the obligations of every vote.
 
     Args:
-        distinct_votes: one vote from each bloc of votes with identical evaluations.
+        distinct_votes: one representative of each set of identical votes.
         group_extents: all partitions and columns of each output group.
-        pending_voters: members that are assumed to agree.
-        double_voters: members that don't count toward the quorum.
+        pending_voters: members that haven't voted, and are assumed to agree.
+        double_voters: members that voted twice, and don't count toward the quorum.
     """
     voters = {vote.member for vote in votes} | pending_voters
     claims: list[Claim] = []
@@ -377,10 +381,10 @@ def _build_joint_permit(
 def _select_minimal_votes(
     votes: Sequence[VoteRecord], required_owners: set[str], quorum: int, double_voters: frozenset[str]
 ) -> list[VoteRecord]:
-    """Return the votes of all `required_owners`, plus only as many other votes as the quorum needs.
+    """Return the votes of all owners who must consent, plus only as many other votes as the quorum needs.
 
-    The other votes are chosen by latest expiry and then by member name. The vote of an owner in `double_voters` is
-    included, but doesn't count toward the quorum.
+    The other votes are chosen by latest expiry and then by member name. If an owner voted twice (`double_voters`), its
+    vote is included but doesn't count toward the quorum.
     """
     ordered = sorted(votes, key=lambda vote: (-vote.body.expires, vote.member))
     owner_votes = [vote for vote in ordered if vote.member in required_owners]
@@ -392,7 +396,7 @@ def _select_minimal_votes(
 
 
 def has_too_many_restrictions(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
-    """Check whether adding `obligations` would give a governance state more restrictions than it can store."""
+    """Check whether an output's existing restrictions plus `obligations` are more than its record can store."""
     if len(state.restrictions) + len(obligations) <= STATE_ENTRIES_MAX:
         return False
     return len(merge_reasons(state.restrictions, obligations)) > STATE_ENTRIES_MAX
@@ -439,7 +443,7 @@ def _collect_causes_and_needs(
 
 
 def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
-    """Check whether the votes that permit an output group have more combined obligations than its state can store."""
+    """Check whether the votes for some group of outputs together require more obligations than a record can store."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
         permitting = [
             evaluation
@@ -473,12 +477,18 @@ def find_permit_problem(
 ) -> Finding | None:
     """Return why a permit's votes don't justify it, or `None` if they do.
 
-    A quorum, and all owners whose consent is required, must have voted. Each vote must support every claim in the
-    permit and must not expire before the permit. A vote supports a claim if the claim has the same governance state,
-    allows no more than the vote, and includes all of the vote's obligations and required owners.
+    A quorum must have voted, and so must all owners whose consent is required. Each vote must:
 
-    Each vote must also be for the same vote request and epoch, come from an accepted evaluation engine, and be signed
-    with a member's key that was valid at the request's time. See docs/spec/decision.md section 5.4.
+    - Be for the permit's vote request and epoch, and not expire before the permit.
+    - Come from an evaluation engine that the epoch accepts.
+    - Be signed with a member's key that was valid at the time of the request.
+    - Support the permit for every group of outputs that the permit covers.
+
+    A vote supports the permit for a group if both have the same governance state (owners, classes, and restrictions),
+    and the permit allows no more than the vote. The permit must also include all of the vote's obligations and required
+    owners.
+
+    See docs/spec/decision.md section 5.4.
     """
     body = permit.body
     if body.intent != intent.id or permit.member != intent.member:
@@ -510,10 +520,14 @@ def find_permit_problem(
 def _find_permit_terms_problem(
     permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]
 ) -> Finding | None:
-    """Return a refusal if the permit's own terms are invalid, or else `None`.
+    """Return a refusal if a permit's own terms are invalid, or else `None`.
 
-    The terms are invalid if claims are unsorted or repeated, a required owner's vote is missing, the permit expires
-    after one of its votes, or an output would have too many restrictions.
+    The terms are invalid in any of these cases:
+
+    - The groups of outputs are listed out of order or more than once.
+    - The vote of an owner who must consent is missing.
+    - The permit expires later than one of its votes.
+    - An output would have more restrictions than its record can store.
     """
     body = permit.body
     indices = [claim.index for claim in body.claims]
@@ -533,9 +547,9 @@ def _find_permit_terms_problem(
 def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LEASE_S) -> bool:
     """Check whether `permit` was issued more than `late_s` seconds after the next epoch was drafted.
 
-    Such a permit is still valid in a lineage, because members may be slow to sign the next epoch and work under the old
-    epoch in the meantime. However, voters refuse its outputs as inputs if the delay exceeds what their protocol edition
-    allows.
+    Such a permit is still valid in a lineage, because members keep working under the old epoch until they have signed
+    the new one. However, the evaluation rules limit the delay. Beyond that limit, voters don't let later steps read the
+    permit's outputs.
     """
     return successor is not None and permit.t > successor.body.started + late_s
 

@@ -1,8 +1,8 @@
-"""Evaluates a vote request, and finds the smallest sets of needs, such as approvals, that unblock a deferral.
+"""Evaluates a vote request and, if it is deferred, finds the smallest sets of requirements that would unblock it.
 
-An unblocking set is a minimal set of needs that, if all of them are met, permits every deferred output of the intent.
-Each set is confirmed by evaluating the request again as if its needs were met. The source text of the rules isn't
-analyzed.
+A requirement, such as an approval, is called a *need*. A set of needs unblocks a request if meeting all of them permits
+every deferred output. Each set is confirmed by evaluating the request again as if its needs were met. The source text
+of the rules isn't analyzed.
 
 Spec: docs/spec/judgement.md section 5.
 """
@@ -31,13 +31,13 @@ _TIERS: Final = range(1, 4)
 
 @dataclass(frozen=True, slots=True)
 class DeferralExplanation:
-    """The evaluation of a vote request, with the sets of needs (such as approvals) that would unblock a deferral.
+    """The evaluation of a vote request, with the requirements (such as approvals) that would unblock a deferral.
 
     Attributes:
-        unblocking_sets: minimal sets of needs, smallest first. Empty if nothing is deferred, or if no need that can be
-            simulated would help.
-        complete: whether all sets of up to `UNBLOCK_SET_MAX` needs were tried within the limit of `UNBLOCK_SEARCH_MAX`
-            evaluations.
+        unblocking_sets: minimal sets of requirements, smallest first. Meeting any one set unblocks the step. Empty if
+            nothing is deferred, or if none of the requirements that can be simulated would help.
+        complete: whether all sets of up to `UNBLOCK_SET_MAX` requirements were tried within the limit of
+            `UNBLOCK_SEARCH_MAX` evaluations.
     """
 
     evaluation: Evaluation | EvaluationFault
@@ -46,9 +46,10 @@ class DeferralExplanation:
 
 
 def explain_deferral(context: EvaluationContext) -> DeferralExplanation:
-    """Evaluate a vote request, and find the smallest sets of needs that would unblock it if it is deferred.
+    """Evaluate a vote request and, if it is deferred, find the smallest sets of requirements that would unblock it.
 
-    Any dry-run assumptions that are already in `context` apply to every evaluation.
+    A requirement is something like an approval or a code review. Any dry-run assumptions that are already in `context`
+    apply to every evaluation.
     """
     evaluation = evaluate_vote_request(context)
     if isinstance(evaluation, EvaluationFault) or not _list_deferred_groups(evaluation):
@@ -83,7 +84,10 @@ class _UnblockingSearch:
         self._tried: set[frozenset[bytes]] = set()
 
     def collect_needs(self, evaluation: Evaluation) -> None:
-        """Add the needs that `evaluation` reports to the search, because meeting one need may reveal another."""
+        """Add an evaluation's unmet requirements, such as approvals, to the candidates for the search.
+
+        Meeting one requirement may reveal another, so later evaluations can add candidates too.
+        """
         needs = merge_reasons(*(group_evaluation.outcome.needs for group_evaluation in evaluation.classes))
         self._known_needs = merge_reasons(
             self._known_needs, tuple(need for need in needs if assume_need_met(need) is not None)
@@ -101,9 +105,10 @@ class _UnblockingSearch:
             size = 1 if self._known_needs != before else size + 1
 
     def _try_need_set(self, candidate: tuple[Need, ...]) -> bool:
-        """Evaluate the request as if the needs in `candidate` were met, and return whether the search may continue.
+        """Evaluate the vote request as if the requirements in `candidate`, such as approvals, were met.
 
-        A set is skipped if it was already tried or contains a known unblocking set.
+        Return whether the search may continue. The candidate is skipped if it was already tried, or if a subset of it
+        is known to unblock the step.
         """
         key = frozenset(encode(need) for need in candidate)
         if key in self._tried or any(
@@ -133,7 +138,7 @@ class _UnblockingSearch:
         return True
 
     def _add_unblocking_set(self, candidate: tuple[Need, ...], key: frozenset[bytes]) -> None:
-        """Record a set of needs that unblocks the step, and drop any recorded supersets of it."""
+        """Record a set of requirements that would unblock the step, and drop any recorded supersets of that set."""
         self.unblocking_sets = [
             need_set for need_set in self.unblocking_sets if not key <= {encode(need) for need in need_set}
         ]
@@ -142,9 +147,9 @@ class _UnblockingSearch:
 
 
 def assume_need_met(need: Need) -> AssumedNeeds | None:
-    """Return the dry-run assumption that satisfies `need`.
+    """Return the assumption under which a dry run treats one requirement (`need`), such as an approval, as met.
 
-    Return `None` if the need can't be simulated, as with a missing record or an owner's vote.
+    Return `None` if the requirement can't be simulated, as with a missing record or an owner's vote.
     """
     parameters = need.parameters
     match need.code:
@@ -168,7 +173,7 @@ def assume_need_met(need: Need) -> AssumedNeeds | None:
 
 
 def assume_needs_met(needs: Iterable[Need]) -> AssumedNeeds:
-    """Return the dry-run assumptions that satisfy all of `needs`."""
+    """Return the assumptions under which a dry run treats the given requirements, such as approvals, as met."""
     return reduce(merge_assumed, filter(None, map(assume_need_met, needs)), AssumedNeeds())
 
 

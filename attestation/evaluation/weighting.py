@@ -61,14 +61,19 @@ def compute_intent_weight(
 ) -> tuple[int, tuple[WeightContribution, ...]]:
     """Return an intent's weight, a score of how well it is supported, and the contributions to that score.
 
-    The contributions are the highest-weighted authority class, an earlier credential of the same subject that the
-    current credential continues, the tier, and one for each member that reported a passed check on one of `subjects`.
-    They combine as 1 - (1-a)(1-b)..., in parts per million.
+    Each of the following contributes:
+
+    - The requester's highest-weighted authority class.
+    - An earlier credential of the requester that the current credential continues.
+    - The step's tier.
+    - Each other member that reported a passed check on the intent or on an input.
+
+    Contributions are in parts per million, and combine as 1 - (1-a)(1-b)...
 
     Args:
-        corroborating_records: the dependency records that other members signed with keys that are valid at the
-            request's time.
-        subjects: the IDs of the records that can be corroborated, which are the intent and its inputs.
+        corroborating_records: the vote request's supporting records from other members, limited to those whose keys are
+            valid at the request's time.
+        subjects: the record IDs of the intent and its inputs.
         observation_weight: the weight that the signed policy gives to one member's report, in parts per million.
     """
     contributions: list[WeightContribution] = []

@@ -168,9 +168,9 @@ class ChainSearch:
         )
 
     def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
-        """Raise `InvalidEvidenceError` if `child` is revoked or outside its validity period.
+        """Raise `InvalidEvidenceError` if the certificate `child` is revoked or outside its validity period.
 
-        Return whether the pool contains a current revocation list from its issuer.
+        Otherwise, return whether a current revocation list from the certificate's issuer is available.
         """
         crls = [crl for crl in self.pool.revocation_lists if self._is_same_name(crl.issuer, child.issuer)]
         if any(child.serial in crl.serials and self._is_signed_by(crl, issuer) for crl in crls):

@@ -23,9 +23,10 @@ from comity.protocol.serialization.encoding import decode
 
 
 def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
-    """Return the indices of the endorsement files that supply something for the evidence that no earlier file does.
+    """Return the indices of the vendor files (endorsements) that are needed to verify some hardware evidence.
 
-    `files` must be ordered newest first.
+    `files` must be ordered newest first. A file is selected if it contains a relevant certificate, revocation list, or
+    vendor statement that no newer file provides.
     """
     quoted = HardwareEvidence(b"")
     with suppress(DecodeError):

@@ -137,9 +137,10 @@ def _get_tcb_layout(leaf: Certificate) -> dict[str, int]:
 
 
 def _find_signing_chain(report: bytes, r: int, s: int, signer: str, search: ChainSearch) -> CertificateChain:
-    """Return the chain of the certificate that signed the report, selected by chip ID and firmware version.
+    """Find the certificate whose key signed an AMD SEV-SNP report, and return its chain to a trusted root.
 
-    If the host hid the chip ID, the signature determines which certificate is selected.
+    Candidates are selected by the report's chip ID and firmware version. If the host hid the chip ID, the certificate
+    whose key verifies the signature is used.
     """
     extension_id, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     leaves = [leaf for leaf in search.pool.certificates if extension_id in leaf.extensions]

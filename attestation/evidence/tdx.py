@@ -42,7 +42,11 @@ def _read_final_section(cursor: ByteCursor, kind: int) -> ByteCursor:
 
 
 def _check_quoting_enclave(enclave: bytes, key: bytes, auth_data: bytes) -> None:
-    """Check that the quoting enclave's report covers the attestation key and comes from Intel's production enclave."""
+    """Check that the key that signed a TDX quote is vouched for by Intel's production quoting enclave.
+
+    The quoting enclave is the component that signs quotes. Its own report must contain a hash of the key, and must show
+    that the enclave comes from Intel and isn't in debug mode.
+    """
     if enclave[320:] != sha256(key + auth_data) + bytes(32):
         raise InvalidEvidenceError(
             "machine",

@@ -255,7 +255,11 @@ def _check_tcb_level(
     verdict: EvidenceVerdict,
     start: int = 0,
 ) -> None:
-    """Add the status of the highest Intel TCB level that `actual_versions` satisfies to `verdict`."""
+    """Look up Intel's status for a component's firmware versions, such as `UpToDate`, and add it to `verdict`.
+
+    Intel publishes TCB levels, each with minimum versions and a status. The highest level that `actual_versions` meets
+    applies.
+    """
     levels = [(level.tcb.list_security_versions(start), level.tcb_status) for level in identity.tcb_levels]
     satisfied = [
         level

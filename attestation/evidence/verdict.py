@@ -1,7 +1,7 @@
-"""Defines the input and verdict of a hardware evidence verifier, and checks minimum firmware versions.
+"""Defines the input and result of a hardware evidence verifier, and checks minimum firmware versions.
 
-A verdict has one line for each check, with the highest tier that the check allows. This module also computes the
-platform digest, and validates the values of `--firmware`.
+The result, called a verdict, lists each check with the highest tier that the check allows. This module also computes
+the digest of a machine's boot measurements, and validates the values of the `--firmware` option.
 
 Spec: docs/spec/hardware.md.
 """
@@ -79,16 +79,18 @@ class VerifierContext:
 class EvidenceVerdict:
     """The results of a verifier's checks on hardware evidence, and the facts that it extracted from the evidence.
 
-    The facts are meaningful only if no line has tier 0.
+    The facts are meaningful only if every check allows a tier above 0.
 
     Attributes:
-        boot: the registers that measure what the machine booted, by name. Reference values contain their digest.
-        registers: other registers, by name, which software can extend but can't reset.
-        events: the register of each event in a replayed log, keyed by the digest that was extended into the register.
-        firmware: the firmware version as `NAME:N.N...`, such as `milan:3.0.8.115`. A version is at least as new as
-            another with the same name if none of its numbers is lower. Empty if the firmware is evaluated against the
-            vendor's collateral, or not at all.
-        alias_check: whether the machine checked its memory for aliases, or `None` if the verifier doesn't examine this.
+        boot: the hardware registers that contain hashes of what the machine booted, by name. Reference values contain a
+            digest of these registers.
+        registers: the other registers, by name. Software can add hashes to them (extend them), but can't reset them.
+        events: a mapping from the digest of each event in the machine's event log to the register that it extended.
+        firmware: the firmware version as `NAME:N.N...`, such as `milan:3.0.8.115`. Versions with the same name are
+            compared number by number: one is at least as new as another if none of its numbers is lower. Empty if the
+            firmware is instead checked against the vendor's published status files, or isn't checked at all.
+        alias_check: whether the machine performed AMD's check for aliased memory addresses, or `None` if the verifier
+            doesn't examine this.
     """
 
     lines: list[CheckLine] = field(default_factory=list[CheckLine])
@@ -153,7 +155,10 @@ def validate_firmware_minimums(kind: str, minimums: Iterable[str]) -> None:
 
 
 def check_firmware_requirements(verdict: EvidenceVerdict, minimums: Iterable[str]) -> list[CheckLine]:
-    """Check a verdict against a publisher's minimum firmware versions and alias check, and return the results."""
+    """Check verified hardware evidence against a publisher's firmware requirements, and return the results.
+
+    The requirements are minimum versions, and optionally that the machine checked its memory for aliased addresses.
+    """
     versions = list(minimums)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
         return [check_firmware_version(verdict.firmware, versions)] if verdict.firmware else []

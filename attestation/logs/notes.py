@@ -125,9 +125,9 @@ class SignedNote:
         return line is not None and verify_signature(verifier.key, self.text.encode(), line.signature)
 
     def find_valid_cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
-        """Return the timestamp and line of the cosignature by `verifier`, or `None` if it is missing or invalid.
+        """Return the timestamp and signature line of `verifier`'s cosignature, or `None` if missing or invalid.
 
-        A cosignature covers neither the key's name nor its ID.
+        The signed message includes neither the name nor the ID of the key.
         """
         if (line := self._find_signature_line(verifier, COSIGNATURE_KEY_TYPE)) is None:
             return None
@@ -212,7 +212,10 @@ def sign_note(text: str, name: str, signer: Signer) -> SignedNote:
 
 
 def cosign(note: SignedNote, name: str, signer: Signer, now: int) -> SignatureLine:
-    """Return a cosignature stating that `note` has the largest tree of its log that the signer has seen at `now`."""
+    """Cosign the log checkpoint in `note`, and return the signature line.
+
+    The cosignature states that, as of the time `now`, the signer has seen no larger checkpoint of the same log.
+    """
     signature = now.to_bytes(_TIME_BYTES) + signer.sign(_build_cosignature_message(note.text, now))
     return SignatureLine(name, Verifier(name, COSIGNATURE_KEY_TYPE, signer.public_key).id, signature)
 

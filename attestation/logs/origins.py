@@ -36,11 +36,11 @@ _ORIGIN: Final = re.compile(
 
 
 def build_log_origin(member: str, coalition: bytes, key: PublicKey, reset_at: int = 0) -> str:
-    """Return the name (origin) of the log that a node's key maintains in a coalition.
+    """Return the name (origin) of a node's log, which is specific to the coalition and the node's key.
 
     Args:
-        reset_at: the time at which the node restarted without its store, if it did. It can't continue its earlier log
-            in that case.
+        reset_at: the time at which the node restarted after losing its store, or 0 if it never did. Such a node can't
+            continue its earlier log, so it needs a new name.
     """
     origin = (
         f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_ID_HEX_DIGITS]}/"
@@ -56,9 +56,9 @@ def is_origin_in_coalition(origin: str, coalition: bytes) -> bool:
 
 
 def build_cosigner_verifier(node: str, key: PublicKey) -> Verifier:
-    """Return the verifier key under which a node cosigns checkpoints.
+    """Return the named public key for verifying a node's cosignatures on checkpoints.
 
-    A node's cosignature on its own checkpoint serves as that checkpoint's timestamp.
+    A node also cosigns its own checkpoints, in order to timestamp them.
     """
     return Verifier(node.removeprefix("spiffe://"), COSIGNATURE_KEY_TYPE, key)
 

@@ -115,11 +115,13 @@ def build_consistency_proof(old_size: int, size: int, hash_range: RangeHasher) -
 def compute_roots_from_proof(
     old_size: int, size: int, proof: Sequence[bytes], old_root: bytes
 ) -> tuple[bytes, bytes] | None:
-    """Return the old and new root hashes that a consistency proof implies, or `None` if it doesn't fit the sizes.
+    """Return the old and new Merkle root hashes that a consistency proof implies.
+
+    Return `None` if the proof isn't well-formed for trees of the two given sizes.
 
     Args:
-        old_root: needed only if the old tree is a complete subtree of the new tree, because the proof then omits its
-            root.
+        old_root: the old tree's root hash. It is needed only if the old tree is a complete subtree of the new tree,
+            because the proof then omits that hash.
     """
     if not 0 < old_size <= size:
         return None

@@ -71,11 +71,12 @@ def build_fork_proof(
 ) -> MisbehaviorProof | None:
     """Return a proof that two checkpoints of one log conflict, or `None` if they don't.
 
-    The checkpoints conflict if they imply different root hashes at the size of `previous`.
+    The checkpoints conflict if they disagree about the log's root hash at the size of the earlier checkpoint,
+    `previous`.
 
     Args:
-        proof, old_root: the consistency proof from that size to `new`, as for `compute_roots_from_proof`. They are
-            needed only if `new` is larger.
+        proof, old_root: the Merkle consistency proof from that size to the later checkpoint, `new`, as for
+            `compute_roots_from_proof`. They are needed only if `new` is larger.
     """
     first, second = previous.checkpoint, new.checkpoint
     if first.size == second.size:
@@ -97,9 +98,10 @@ def build_fork_proof(
 def verify_fork_proof(
     body: MisbehaviorProof, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
-    """Verify a proof that a node signed two log histories, and return its first checkpoint, or `None` if invalid.
+    """Verify a proof that a node signed two conflicting histories of its log.
 
-    Nodes store these records without verifying them, as earlier releases do, so every reader must call this function.
+    Return the proof's first checkpoint, or `None` if the proof is invalid. Nodes store these proofs without verifying
+    them, as earlier Comity releases do, so any code that reads one must call this function.
     """
     if body.rule != TWO_HISTORIES:
         return None

@@ -115,7 +115,11 @@ class AnnotationParser:
         )
 
     def _add_problem(self, name: str, code: str, message: str, hint: str = "") -> None:
-        """Record a problem at an annotation's value or name, or at the rule's effect if the annotation is missing."""
+        """Record a problem with one of a rule's annotations, along with its position in the source text.
+
+        The position is that of the annotation's value or name. If the annotation is missing, it is that of the rule's
+        `permit` or `forbid` keyword.
+        """
         annotation = next((entry for entry in self.statement.annotations if entry.name.text == name), None)
         if annotation is None:
             token = self.statement.effect
@@ -223,9 +227,10 @@ def _is_valid_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
 
 
 def parse_terms(text: str) -> Terms:
-    """Parse a `;`-separated list of needs or obligations, each written as `code` or `code(name=value, ...)`.
+    """Parse the value of a rule's `@needs` or `@obliges` annotation.
 
-    A value that is written as an integer is converted to `int`.
+    The value is a `;`-separated list whose items are written as `code` or `code(name=value, ...)`. A parameter that is
+    written as an integer is converted to `int`.
 
     Raises:
         `DecodeError`: if part of the list is invalid. The message identifies that part.

@@ -144,10 +144,13 @@ def _check_shadowed_entry(
 def _find_broader_entry_per_domain(
     earlier: _PrecedingEntries, domains: Iterable[str], path: str
 ) -> list[AssetRule]:
-    """Return, for each of `domains`, the first earlier entry with a broader pattern that covers `path`.
+    """Find the earlier policy entries that shadow an entry, returning the first one for each of `domains`.
 
-    The result is empty if any domain has no such entry. Entries with an identical path are ignored, because they aren't
-    a mistake: the later entry is for members that join later.
+    An asset pattern consists of a member's domain and a path. An earlier entry shadows this entry if its path is
+    broader than `path` and covers it. The result is empty unless every domain has such an entry.
+
+    An earlier entry with an identical path is ignored. That repetition isn't a mistake, because the later entry can
+    apply to members that join in the future.
     """
     shadowing_entries: list[AssetRule] = []
     for domain in domains:
@@ -206,7 +209,11 @@ def _get_entry_settings(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
 
 
 def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
-    """Yield warnings about an entry's columns: conflicting classes, literal wildcards, and an unlisted `rows_by`."""
+    """Yield warnings about the `columns` setting of a policy entry.
+
+    They report a column that is listed with two different classes, a wildcard that will be treated literally, and a
+    `rows_by` column that isn't listed.
+    """
     classes: dict[str, str] = {}
     for column in rule.columns:
         earlier_class = classes.get(column.name, column.column_class)
@@ -237,7 +244,10 @@ def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationW
 def _lint_class_names(
     policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]
 ) -> Iterator[ClassificationWarning]:
-    """Yield warnings about classes that no rule refers to and that resemble a class in a rule or another entry."""
+    """Yield warnings about class names in a policy that are probably misspelled.
+
+    A class is suspect if no rule refers to it, and its name resembles a class that a rule or another entry uses.
+    """
     referenced = {name for bundle in policies for name in collect_names_in_rules(bundle.rules, "data class")}
     used = [ancestor for rule in rules for ancestor in expand_class_ancestors([rule.data_class], {})]
     data = _find_misspelled_classes(referenced, used)
@@ -274,9 +284,12 @@ def _lint_class_names(
 def _find_misspelled_classes(referenced: Collection[str], used: Iterable[str]) -> dict[str, str]:
     """Map each likely misspelled class to the class that was probably intended.
 
-    A class is misspelled if rules don't refer to it (`referenced`) and it differs from another class by one letter.
-    `used` has the class of each asset or column. If rules refer to neither of two similar classes, the less frequent
-    class is the misspelled one.
+    A class counts as misspelled if no rule refers to it, and it differs from another class by one letter. If rules
+    refer to neither of two similar classes, the less frequently used class is the misspelled one.
+
+    Args:
+        referenced: the classes that rules refer to.
+        used: the class of each asset or column, including repeats.
     """
     intended: dict[str, str] = {}
     known: dict[str, str] = {}
@@ -304,9 +317,10 @@ def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
 
 
 def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
-    """Yield warnings about columns that a purpose lists but no asset has.
+    """Yield warnings about columns that a policy lists for a purpose, but not for any asset.
 
-    An asset whose entry lists no columns may have any column.
+    If some entry lists no columns, its assets could have any column. In that case, only names that resemble a listed
+    column get a warning.
     """
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     all_columns_listed = bool(rules) and all(rule.columns for rule in rules)
@@ -323,7 +337,11 @@ def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[Classific
 
 
 def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
-    """Yield warnings about seals and releases of a data class that no asset has, and about shadowed releases."""
+    """Yield warnings about a policy's sealing and release settings that have no effect.
+
+    A setting has no effect if no asset has its data class. A release also has no effect if an earlier release always
+    takes precedence.
+    """
     classes = sorted({rule.data_class for rule in rules})
     for data_class in (
         seal for seal in policy.sealed if not any(is_class_within(name, seal) for name in classes)

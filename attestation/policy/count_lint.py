@@ -1,8 +1,12 @@
 """Lints `min_group_rows` and `min_count` obligations, and finds the assets that each obligation applies to.
 
-The lint guesses which columns contain counts or identify people. `min_group_rows` counts table rows unless `distinct`
-specifies the column that identifies people, and one person can have many rows. In a table of counts, a row can
-represent one person or thousands. The right obligation there is `min_count`, which checks the number in each row.
+`min_group_rows` sets a minimum number of rows per group, which can differ from the number of people in two cases:
+
+- One person can have many rows. The obligation then needs `distinct`, set to the column that identifies people.
+- In a table of counts, one row can represent one person or thousands. The right obligation there is `min_count`, which
+  checks the number in each row.
+
+To detect these cases, the lint guesses which columns identify people or contain counts.
 
 Spec: docs/spec/policy.md sections 6.4 and 7.
 """
@@ -123,19 +127,25 @@ def is_count_column(column: ColumnClass) -> bool:
 
 
 def get_min_count_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
-    """Return the columns that the `min_count` obligations check, spelled as in the policy's classification."""
+    """Return the columns that the `min_count` obligations check, with names escaped as in policy entries."""
     return frozenset(
         _get_obligation_column(obligation) for obligation in obligations if obligation.code == MIN_COUNT
     )
 
 
 def _get_obligation_column(obligation: Obligation, parameter: str = "column") -> str:
-    """Return the column in an obligation's `parameter`, converted from a rule's escaping to a policy entry's."""
+    """Return the column name in one of an obligation's parameters, escaped as in policy entries.
+
+    The conversion is needed because Cedar rules escape more characters than policy entries do.
+    """
     return escape_column_name(unescape_column_name(str(obligation.parameters.get(parameter, ""))))
 
 
 def _get_grouping_columns(obligation: Obligation) -> list[str]:
-    """Return the columns in an obligation's `column` or `columns` parameter, spelled as in the classification."""
+    """Return the columns by which an obligation groups rows, with names escaped as in policy entries.
+
+    They come from the obligation's `column` or `columns` parameter.
+    """
     if "column" in obligation.parameters:
         return [_get_obligation_column(obligation)]
     return list(map(escape_column_name, resolve_obligation_columns(obligation.parameters)))
@@ -224,8 +234,9 @@ class RuleObligation:
     """An obligation that a rule imposes on the assets of one policy entry.
 
     Attributes:
-        entry: the entry's position and the entry itself, or `None` if there is no classification.
-        obligation: the obligation, including the column that groups the rows if the rule or the entry specifies it.
+        entry: the entry's position and the entry itself, or `None` if no entries are known.
+        obligation: the obligation. If the rule or the entry specifies a column to group rows by, the obligation
+            includes that column.
     """
 
     parsed_rule: ParsedRule
@@ -266,9 +277,10 @@ def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligati
 
 
 def lint_count_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
-    """Yield warnings about obligations that refuse everything, can't be met, or count rows in a table of counts.
+    """Yield warnings about `min_group_rows` and `min_count` obligations that are probably mistakes.
 
-    Each rule gets at most one warning of each kind, which refers to the first affected entry.
+    Such an obligation refuses every output, can't be met, or counts the rows of a table whose rows are already counts.
+    Each rule gets at most one warning of each kind, which refers to the first affected policy entry.
     """
     rule_obligations = [
         rule_obligation
@@ -291,7 +303,10 @@ def iter_unique_problems(
     lint_obligation: Callable[[RuleObligation], Iterable[LintMessage]],
     positions: LineIndex,
 ) -> Iterator[LintProblem]:
-    """Lint each obligation, and yield the first problem per rule and code as an error at the rule's `@obliges`."""
+    """Lint each obligation, and yield the problems as errors located at the rule's `@obliges` annotation.
+
+    If a rule has several problems with the same problem code, only the first is yielded.
+    """
     reported: set[tuple[str, str]] = set()
     for rule_obligation in rule_obligations:
         for code, message, hint in lint_obligation(rule_obligation):

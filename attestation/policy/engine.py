@@ -1,9 +1,9 @@
 """Evaluates one policy's Cedar rules for a group of outputs, producing an outcome with its obligations and causes.
 
-The Cedar engine reports which rules match. This module computes the outcome, including any withheld columns, as the
-meet (intersection) of what each rule allows. Nothing is allowed without a matching `permit`. An engine error is never
-an outcome. It is a fault, which makes the voter abstain. No clock is used, so the same rules and facts give a
-byte-identical outcome in every process.
+The Cedar engine reports which rules match. This module then computes the outcome, including any withheld columns, by
+allowing only what every matching rule allows. Nothing is allowed unless a Cedar `permit` rule matches. An engine error
+produces no outcome, and makes the voter abstain. No clock is used, so the same rules and facts give a byte-identical
+outcome in every process.
 
 Spec: docs/spec/policy.md sections 3 and 6.
 """
@@ -140,8 +140,8 @@ class ColumnFacts:
     """The facts that rules read about one declared column of an output.
 
     Attributes:
-        column_class: the class that the policy bundle assigns to the column, or an empty string if it has none.
-        named: whether the intent's purpose lists the column as needed.
+        column_class: the class that the policy assigns to the column, or an empty string if there is none.
+        named: whether the policy lists the column as needed for the intent's purpose.
         inherited_classes: additional classes, each with the asset that it came from. The column is evaluated once more
             for each of them.
     """
@@ -197,13 +197,15 @@ class CodeFacts:
 
 @dataclass(frozen=True, slots=True)
 class ContextFacts:
-    """The facts that rules read as `context`, except for the numbers of partitions and columns.
+    """The facts that Cedar rules read as `context`, except for the numbers of partitions and columns.
 
     Attributes:
-        tier: the trust tier, from 0 to 3. Without inputs, `input_tier_min` is 3.
-        weight: the intent's support score, in parts per million. Without inputs, `input_weight_min` is 1,000,000.
+        tier: the step's trust tier, from 0 to 3.
+        weight: a score of how well the intent is supported, in parts per million.
         approvals: the authority classes of the valid approvals.
         input_checks: the checks that the inputs passed, each as `<asset path>:<check name>`.
+        input_tier_min: the lowest tier of any input, or 3 if there are no inputs.
+        input_weight_min: the lowest weight of any input, or 1,000,000 if there are no inputs.
     """
 
     purpose: str
@@ -254,21 +256,25 @@ class PolicyRequest:
     """The facts that Cedar rules are evaluated against for one group of an asset's partitions.
 
     Attributes:
-        subject: the requester's SPIFFE ID. `member` is its organization, and `kind` is person, agent, or automation.
+        subject: the requester's identity, as a SPIFFE ID.
+        member: the requester's organization.
+        kind: whether the requester is a person, an agent, or automation.
         classes: the authority classes in the requester's credential.
-        class_parents: the declared parent of each published authority class, in addition to the parents implied by its
-            path.
-        asset: the output's asset ID. `writer` is the organization that writes it.
+        class_parents: the parent that the taxonomy declares for each authority class. Parents that follow from a
+            class's path, such as `a` for `a/b`, also apply.
+        asset: the output's asset ID.
+        writer: the organization that writes the asset.
         data_classes: the asset's data classes.
-        columns: the declared columns, in the intent's order. An outcome's extent refers to them by index.
-        undeclared: the classified columns that the output may have if it declares none. Only their inherited classes
-            are evaluated.
-        items: the number of partitions in the group. An outcome's extent refers to them by index.
+        columns: the declared columns, in the intent's order. An outcome refers to them by index.
+        undeclared: for an output that declares no columns, placeholders for the columns that may have inherited a
+            class. Only their inherited classes are evaluated.
+        items: the number of partitions in the group. An outcome refers to them by index.
         rows_by: the column that groups the asset's rows, or an empty string.
-        delegators: the SPIFFE IDs above the requester in its credential chain, starting with its direct delegator.
-        resolves_column_names: whether an obligation on values lists specific columns instead of their class.
-        export: the export settings of the asset's entry in the policy that is being evaluated.
-        notes: the intent's annotations on the columns, which identify copies of replaced columns.
+        delegators: the SPIFFE IDs of everyone who delegated to the requester, starting with the direct delegator.
+        resolves_column_names: whether masks and row filters that target a class are expanded to list that class's
+            columns.
+        export: the export settings in this policy's entry for the asset.
+        notes: the intent's annotations on the columns. They identify the columns that are copies of masked columns.
 
     Raises:
         `LocalProtocolError`: if a fact has the wrong type or exceeds its limit.
@@ -329,10 +335,11 @@ def expand_class_ancestors(names: Iterable[str], parents: Mapping[str, str]) -> 
 
 
 def evaluate_rules(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFault:
-    """Evaluate one policy bundle's Cedar rules for one group of an asset's partitions.
+    """Evaluate one policy's Cedar rules for one group of an asset's partitions, and return the outcome.
 
-    The outcome's extent refers to the request's partitions and columns by index. A fault implies nothing about whether
-    the output is allowed. An evaluation takes about 0.3 ms, so a dry run can repeat it with assumed facts.
+    The outcome identifies the permitted partitions and columns by their indices in `request`. If the evaluation fails,
+    the result is a `PolicyFault`, which implies nothing about whether the output is allowed. An evaluation takes about
+    0.3 ms, so a dry run can repeat it with assumed facts.
     """
     try:
         return run_on_deep_stack(
@@ -395,11 +402,11 @@ def build_entities_json(
     attributes: Container[str],
     named: Container[str] = ("Asset", "Subject"),
 ) -> str:
-    """Return the Cedar entities as JSON: the subject, the asset, and one column for each of `groups`.
-
-    Columns are identified by their group's position. Only the attributes in `attributes` are included.
+    """Return the Cedar entities for a request as JSON: the requester, the asset, and the columns.
 
     Args:
+        groups: the kinds of column to evaluate. Each becomes one column entity, whose ID is its position in `groups`.
+        attributes: the names of the entity attributes to include. All others are omitted.
         named: the entity types that get their real IDs. The others get an empty ID.
     """
     asset = _build_entity_uid("Asset", request.asset if "Asset" in named else "")
@@ -573,7 +580,11 @@ class _RuleEvaluator:
             builder.excluded.update(indices)
 
     def _apply_export_allowlist(self, builder: _OutcomeBuilder) -> None:
-        """Withhold the columns that aren't on an export's allowlist, and `personal` columns that no setting handles."""
+        """Withhold the columns that aren't on an export's allowlist.
+
+        Columns of the class `personal` are withheld too, unless an export setting, such as a mask, explicitly allows
+        them.
+        """
         export = self._request.export
         if export is None:
             return
