@@ -315,10 +315,11 @@ def _iter_existing_versions(
     *,
     is_materializable: bool,
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
-    """Yield the version of each partition that has data, followed by one entry for all partitions that have none.
+    """Yield the existing version of each of an asset's partitions that has data.
 
-    If the project materializes the asset, an error while reading is treated as missing data. For an external asset, the
-    error results in a version without a digest.
+    If some partitions have no data, finish with a single `SkippedAsset` that counts them. A read error counts as
+    missing data if the project materializes the asset. For an external asset, a read error results in a version without
+    a digest.
     """
     missing, reason = 0, ""
     for partition in partitions:
@@ -401,9 +402,10 @@ class _NotAdoptableError(Exception):
 def _require_adoptable(
     lifecycle: StepLifecycle, version: _ExistingVersion
 ) -> tuple[PermittedOutput, MeasuredVersion]:
-    """Check that a version can be adopted, and return its permitted output and the content to record.
+    """Check that a version can be adopted, and return its part of the permit and the content metadata to record.
 
-    The content lists the columns as the record will list them. The caller checks the rows of a lake table later.
+    The column names in the metadata are already in the form that the record uses. The rows of a Delta or Iceberg table
+    aren't checked here, because the caller checks them later.
 
     Raises:
         _NotAdoptableError: if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that the

@@ -1,6 +1,7 @@
-"""Applies an export's allowlist, withholding unlisted columns and `personal` columns that no setting handles.
+"""Applies an export's allowlist, withholding the columns that aren't on it.
 
-These are invariants, which apply regardless of a policy's Cedar rules.
+A column of the class `personal` is withheld too, unless an export setting, such as a mask, explicitly allows it. Both
+checks apply regardless of a policy's Cedar rules.
 
 Spec: docs/spec/policy.md section 6.7.
 """

@@ -60,7 +60,7 @@ _Premises: TypeAlias = Mapping[Action, RequestAssumptions]
 
 
 def lint_rules(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]:
-    """Return the errors and warnings for a policy bundle's Cedar rules, in source order.
+    """Return the errors and warnings for a policy's Cedar rules, in source order.
 
     Raises:
         `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
@@ -95,10 +95,12 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
 
 
 class _LintAssumptions:
-    """The linter's assumptions about which requests are possible.
+    """The linter's two sets of assumptions about which requests a rule could be evaluated on.
 
-    `language` follows from the rule language alone. `published` also uses the names that the coalition has published,
-    such as its classes and members.
+    Attributes:
+        language: the assumptions that follow from the rule language alone.
+        published: the narrower assumptions that also use the names that the coalition has published, such as its
+            classes and members.
     """
 
     def __init__(self, names: PolicyNames) -> None:
@@ -125,13 +127,16 @@ def _lint_unpermitted_actions(parsed_rules: tuple[ParsedRule, ...]) -> Iterator[
 def _lint_bypassable_column_rules(
     parsed_rules: ParsedRules, assumptions: _LintAssumptions
 ) -> Iterator[LintProblem]:
-    """Warn about the first column rule that an output could bypass by declaring no columns.
+    """Warn about the first rule that restricts columns but that an output could bypass by declaring no columns.
 
-    An output without declared columns is refused if a signed policy classifies the asset's columns, and rules can
-    refuse it too. Otherwise, a column rule gets a warning in two cases:
+    Such a bypass is impossible if the policy assigns classes to the asset's columns, because the output is then
+    refused. A warning is therefore about an asset that the rule applies to and that has no classified columns. It is
+    issued in either of these cases:
 
-    - It applies to only some of the classified assets, and one of them has no classified columns.
-    - None of the assets that it applies to has classified columns.
+    - The rule applies to only some of the policy's entries.
+    - None of the entries that the rule applies to has classified columns.
+
+    There is no warning if a `materialize` rule checks the number of columns, because that rule can refuse the output.
     """
     rules, positions = parsed_rules.rules, parsed_rules.positions
     is_checked = any(
@@ -172,9 +177,10 @@ def _build_column_class_domain(asset: AssetRule) -> TextDomain:
 def _lint_all_columns_withheld(
     parsed_rules: ParsedRules, assumptions: _LintAssumptions
 ) -> Iterator[LintProblem]:
-    """Warn about rules that together withhold every column of an asset, reporting at the last of those rules.
+    """Warn if a policy's rules together withhold every column of an asset.
 
-    A rule counts only if it matches every possible request for the column. An unconditional rule has its own warning.
+    The warning is placed at the last of those rules. A rule counts only if it withholds its column in every possible
+    request. Rules without conditions are skipped, because a separate check warns about them.
     """
     premises, purpose_columns = assumptions.published["include"], assumptions.names.named_columns
     rules = [
@@ -229,9 +235,11 @@ def _restricts_columns(parsed_rule: ParsedRule, rules: Iterable[ParsedRule]) -> 
 
 @dataclass(frozen=True, slots=True)
 class _NameReference:
-    """A name that a rule refers to, such as a class or an organization, with the `kinds` of name that it may be.
+    """A name that a rule refers to, such as a class or an organization.
 
-    `where` is the name's entity type, or the attribute that it is compared with.
+    Attributes:
+        where: the name's Cedar entity type, or the attribute that the name is compared with.
+        kinds: what the name could denote at that position, such as a data class or a purpose.
     """
 
     text: str
@@ -270,7 +278,8 @@ class _RuleLinter:
     def _check_satisfiable(self) -> None:
         """Warn if no request can match the rule.
 
-        The policy's classification is considered only if the rule has no warning about an unknown name.
+        The check also uses the classes that the policy assigns to assets and columns, unless the rule already has a
+        warning about an unknown name.
         """
         actions, effect = self._parsed_rule.rule.actions, self._parsed_rule.statement.effect
 
@@ -386,7 +395,10 @@ class _RuleLinter:
             yield _build_entity_reference(entity, self._tokens.find_scope_token(entity["id"]))
 
     def _check_atom_names(self, atom: Expression) -> bool:
-        """Warn about invalid or unknown names in one condition, and return whether any makes the condition constant."""
+        """Warn about invalid or unknown names in one condition of a rule.
+
+        Return whether one of those names makes the condition always true or always false.
+        """
         constants = [self._check_name(reference) for reference in self._iter_expression_references(atom)]
         return any(
             [
@@ -475,7 +487,10 @@ class _RuleLinter:
             )
 
     def _explain_constant_condition(self, atom: Expression) -> str:
-        """Explain from its attributes why a condition always has the same value, or return `""` if that isn't known."""
+        """Explain why a condition is always true or always false, based on the attributes that it reads.
+
+        Return an empty string if there is no known explanation.
+        """
         names = {get_attribute_name(part) for part in iter_subexpressions(atom)} - {""}
         if names == {"member", "writer"}:
             return "an output's writer is always the requester's organization"
@@ -537,7 +552,10 @@ def _iter_string_literals(expression: Expression) -> Iterator[Expression]:
 
 
 def _format_condition(atom: Expression) -> str:
-    """Format a condition for a message if it is an attribute or a simple comparison, or else return `this`."""
+    """Format a rule's condition for use in a lint message.
+
+    Only an attribute or a simple comparison is spelled out. Any other condition becomes the word "this".
+    """
     ((operator, arguments),) = atom.items()
     if operator == ".":
         return f"`{arguments['attr']}`"

@@ -49,7 +49,7 @@ _ERROR_CODES: Final = ("obligation_malformed", "pseudonym_guessable")
 
 
 def lint_value_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
-    """Yield the lint problems of obligations such as masks and row filters, at most one per rule and code."""
+    """Yield the lint problems of obligations such as masks and row filters, at most one of each kind per rule."""
     # Also check the rules that apply to no policy entry.
     rule_obligations = [
         *iter_rule_obligations(parsed_rules.rules, names),
@@ -121,9 +121,10 @@ def _find_entry_by_path(path: str, names: PolicyNames) -> AssetRule | None:
 
 
 def list_obligation_columns(obligation: Obligation, entry: AssetRule | None) -> list[str]:
-    """Return the columns that a mask or row filter applies to.
+    """Return the columns that an obligation, such as a mask or a row filter, applies to.
 
-    These are the columns that the obligation lists or, if it lists none, the columns in `entry` that have its class.
+    If the obligation lists columns, those are returned. Otherwise, the result is the columns to which the policy entry
+    assigns the class that the obligation targets.
     """
     parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
     columns_in_class = [

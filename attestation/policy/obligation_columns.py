@@ -1,6 +1,7 @@
-"""Resolves the columns that a mask or row filter applies to: those in its `class=`, and copies of masked columns.
+"""Works out which columns a mask or row filter applies to, so that records can show which columns were changed.
 
-This lets a record show which columns were changed.
+If the obligation targets a class (`class=`), it applies to the columns of that class. A mask also applies to copies of
+the masked columns.
 
 Spec: docs/spec/policy.md section 6.6.
 """
@@ -25,7 +26,10 @@ from comity.protocol.serialization.name_escaping import escape_column_name, unes
 
 
 class ColumnWithClasses(Protocol):
-    """A column with its class in the policy bundle, and the classes that it inherited, each with its origin asset."""
+    """A column with the class that a policy assigns to it, and the classes that it inherited.
+
+    Each inherited class is paired with the asset that it came from.
+    """
 
     @property
     def name(self) -> str: ...
@@ -38,10 +42,11 @@ class ColumnWithClasses(Protocol):
 def attach_obligation_columns(
     obligation: Obligation, declared: Sequence[ColumnWithClasses], undeclared: Sequence[ColumnWithClasses]
 ) -> list[Obligation]:
-    """Expand an obligation that targets a column class into obligations that list the declared columns of that class.
+    """Expand an obligation on a column class into obligations that list the declared columns of that class.
 
-    If the columns aren't known, the obligation is returned unchanged, and the step looks up the class among its table's
-    columns. A row condition whose column is missing lets no rows through.
+    If the output's columns aren't known, the obligation is returned unchanged, and the running step finds the columns
+    of that class in its table. A row filter is also returned unchanged if no column has the class. Such a filter lets
+    no rows through.
     """
     target_class = obligation.parameters.get("class")
 

@@ -1,4 +1,4 @@
-"""Determines from the current policies and a version's governance state whether a member may get a copy of it.
+"""Determines whether the current policies allow a member to get a copy of a version, based on its data classes.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -22,7 +22,7 @@ class ReleaseTerms:
         withheld: the data classes that a policy doesn't release to the member. If there are none, the policies allow
             the copy.
         approvals: the authority classes that must approve the copy.
-        each_version: the classes in `approvals` that must approve the specific version.
+        each_version: those of `approvals` that must approve each version separately, instead of the asset as a whole.
     """
 
     withheld: tuple[str, ...] = ()
@@ -31,10 +31,11 @@ class ReleaseTerms:
 
 
 def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
-    """Return the terms on which `policies` release data with the governance state `state` to `member`.
+    """Return the terms on which `policies` allow `member` to get a copy of a version.
 
-    Each policy that defines releases must have a release for the member and for every data class of the data. The first
-    matching release applies. Data without a class matches no release.
+    `state` is the version's recorded metadata, which includes its data classes. Each policy that defines releases must
+    release every one of those classes to the member. For each class, the first matching release applies. Data without a
+    class matches no release.
     """
     return get_release_terms_for_classes(policies, state.data_classes, member)
 

@@ -1,7 +1,7 @@
-"""Compiles a policy's Cedar text or locates its errors, and finds rules that a protocol edition doesn't support.
+"""Compiles a policy's Cedar text or locates its errors, and finds rules that older nodes don't support.
 
-A rule is a Cedar policy with annotations. This module validates the whole text once against the engine's schema, so
-that evaluation never encounters an unknown attribute, type, or operator.
+Comity's rules are Cedar `permit` and `forbid` statements with annotations. This module validates the whole text once
+against Comity's Cedar schema, so that evaluation never encounters an unknown attribute, type, or operator.
 
 Spec: docs/spec/policy.md sections 2 to 5.
 """
@@ -60,14 +60,14 @@ _OPERANDS: Final[Mapping[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One Cedar rule in a policy bundle.
+    """One Cedar rule in a policy.
 
     Attributes:
         actions: the actions that the rule's scope applies to.
         unconditional: whether the rule matches every request for those actions.
         facts: the `context` attributes that the rule's conditions read.
         attributes: the entity attributes that the rule's conditions read.
-        policy: the rule's text, rewritten as a `permit` (see `ActionRules`).
+        policy: the rule's text, rewritten as a Cedar `permit` so that Cedar reports every match (see `ActionRules`).
     """
 
     id: str
@@ -84,15 +84,15 @@ class Rule:
 class ActionRules:
     """The rules that apply to one action, compiled for the Cedar engine. Instances are compared by identity.
 
-    Every rule is given to Cedar as a `permit`, so that one evaluation reports all matching rules. If a `forbid`
-    matched, Cedar wouldn't report whether any `permit` also matched. `attestation/policy/engine.py` computes the
-    outcome from the matching rules.
+    Every rule, even a `forbid`, is passed to Cedar as a `permit`, so that one evaluation reports all matching rules.
+    Otherwise, a matching `forbid` would hide any `permit` that also matched. `attestation/policy/engine.py` computes
+    the outcome from the matching rules.
 
     Attributes:
-        rules: the rules, in the positions by which Cedar identifies them.
+        rules: the rules, in order. Cedar identifies each rule by its position here.
         policies: the Cedar policy set, or `None` if nothing needs evaluating because there are no rules or only
             unconditional permits.
-        facts: the `context` attributes that any of the rules reads. Cedar is given no others.
+        facts: the `context` attributes that any of the rules reads. Only these are passed to Cedar.
     """
 
     rules: tuple[Rule, ...]
@@ -102,12 +102,13 @@ class ActionRules:
 
 @dataclass(frozen=True, slots=True)
 class CompiledRules:
-    """The compiled Cedar rules of one policy bundle.
+    """The compiled Cedar rules of one policy.
 
     Attributes:
         digest: the SHA-256 digest of the source text.
-        attributes: the entity attributes that any rule reads. Cedar is given no others.
-        referenced_types: the entity types that any rule refers to by ID. Cedar is given no IDs for other types.
+        attributes: the entity attributes that any rule reads. Only these are passed to Cedar.
+        referenced_types: the entity types that any rule refers to by ID. Entities of other types are passed to Cedar
+            without their IDs.
     """
 
     digest: bytes
@@ -142,7 +143,9 @@ class ParsedRules:
 
 
 def describe_unsupported_rule(text: str, edition: Edition) -> str:
-    """Describe the first rule that nodes on the protocol edition `edition` can't compile, or return `""` if none.
+    """Describe the first Cedar rule that is too new for a given protocol version (`edition`).
+
+    Return an empty string if nodes on that version can compile all of the rules.
 
     Raises:
         `DecodeError`: if the text is invalid, as in `compile_rules`.
@@ -166,7 +169,7 @@ def describe_unsupported_rule(text: str, edition: Edition) -> str:
 
 
 def compile_rules(text: str) -> CompiledRules:
-    """Compile a policy bundle's Cedar rules. Results are cached, so compiling the same text again is one lookup.
+    """Compile a policy's Cedar rules. Results are cached, so compiling the same text again is one lookup.
 
     Raises:
         `DecodeError`: if the text has problems. The message lists them with their lines and columns.

@@ -57,9 +57,10 @@ _BOOLEAN_ATTRIBUTES: Final = (
 
 @dataclass(frozen=True)
 class RequestAssumptions:
-    """What the satisfiability analysis assumes about a request: its action, and the names that policies publish.
+    """What the linter assumes about a request when it checks whether a rule can ever match.
 
-    Published names restrict an attribute's possible values only if no other policy bundle can add to those names.
+    The assumptions are the request's action, and the names that policies publish, such as classes and purposes. An
+    attribute is limited to the published names only if no other policy can add more of them.
     """
 
     action: Action
@@ -67,10 +68,10 @@ class RequestAssumptions:
 
     @cached_property
     def initial_states(self) -> tuple[DomainState, ...]:
-        """The possible attribute values from which the analysis starts, with one state for each group of assets.
+        """The possible attribute values from which the analysis of a rule starts, for each group of assets.
 
-        The first state covers all assets that no classification rule matches, and is followed by one state for each
-        classification rule. Without a classification, a single state covers all assets.
+        The first item covers the assets that no policy entry matches. It is followed by one item for each policy entry.
+        If the entries aren't known, a single item covers all assets.
         """
         rules = self.names.assets
         if rules is None:
@@ -81,7 +82,7 @@ class RequestAssumptions:
         )
 
     def _build_classified_state(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
-        """Build the possible attribute values for assets whose first matching classification rule is `rules[index]`."""
+        """Build the possible attribute values for assets whose first matching policy entry is `rules[index]`."""
         rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
         classes = add_ancestor_classes((rule.data_class,))
         column_classes = self._inheritable_column_classes | {column.column_class for column in rule.columns}
@@ -129,7 +130,7 @@ class RequestAssumptions:
         return state
 
     def _build_unclassified_state(self, rules: tuple[AssetRule, ...]) -> DomainState:
-        """Build the possible attribute values for assets that no classification rule matches.
+        """Build the possible attribute values for assets that no policy entry matches.
 
         These assets inherit their classes from their inputs.
         """
@@ -228,7 +229,10 @@ class _ConditionWalker:
     def narrow_by_scope(
         self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, expected: bool
     ) -> DomainState | None:
-        """Narrow `state` to requests that match an entity in a rule's scope, or that don't if `expected` is false."""
+        """Narrow the possible attribute values (`state`) by assuming that one part of a Cedar rule's scope matches.
+
+        If `expected` is false, assume instead that it doesn't match.
+        """
         return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, expected)
 
     def narrow_by_condition(

@@ -210,17 +210,18 @@ def add_ancestor_classes(names: Iterable[str]) -> frozenset[str]:
 class PolicyNames:
     """The names that a coalition has published, used to detect rules that refer to unpublished names.
 
-    An attribute is `None` if its names are unknown.
+    Some attributes cover only the policy that is being linted, and others cover all policies in the epoch. An attribute
+    is `None` if its names are unknown.
 
     Attributes:
         authority_classes: The classes in the taxonomy.
         authority_within: The parent class of each authority class that declares a parent.
-        data_classes: The classes that the epoch's classifications assign to assets.
-        column_classes: The classes that the policy bundle's classification assigns to columns.
-        purposes: The purposes in the epoch's policies.
-        named_columns: The columns that the policy bundle's purposes list.
-        assets: The policy bundle's classification rules.
-        patterns: The asset patterns in all of the epoch's classifications.
+        data_classes: The classes that any policy assigns to assets.
+        column_classes: The classes that this policy assigns to columns.
+        purposes: The purposes in all policies.
+        named_columns: The columns that this policy lists as needed for a purpose.
+        assets: This policy's entries.
+        patterns: The asset patterns in the entries of all policies.
         members: The organizations in the epoch.
         namespaces: The namespaces in which the members write assets.
     """

@@ -40,7 +40,8 @@ class PooledReport:
     """The result of verifying the proof of a pooled query.
 
     Attributes:
-        version: the ID of the materialization record for `pooled`.
+        pooled: the query's combined result.
+        version: the ID of that result's materialization record.
         cuts: the time of the data cut in each site's offer, or 0 if the offer has none.
         omitted_sites: sites that were queried, but that the recorded result neither includes nor lists as missing.
             `pooled` is corrected to treat them as missing.
@@ -117,7 +118,10 @@ class _ProofRecords:
         return frozenset() if permitted is None else permitted.group.collect_input_ids()
 
     def find_terms_in_force(self, version: MaterializationRecord) -> TableTerms:
-        """Return the query's table definition, requiring that it was in force when `version` was permitted."""
+        """Return the definition of the table that the pooled query reads.
+
+        Raise an error unless that definition was part of a policy in force when `version` was permitted.
+        """
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)

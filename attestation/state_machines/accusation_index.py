@@ -41,7 +41,10 @@ class AccusationIndex:
             self._double_voters.clear()
 
     def find_double_voters(self, epoch: EpochState) -> frozenset[str]:
-        """Return the members proven to have cast two votes in one round, at least one of them valid under `epoch`."""
+        """Return the members that are proven to have voted twice in the same round of voting on an intent.
+
+        At least one of the two votes must be valid under `epoch`.
+        """
         if epoch.id not in self._double_voters:
             votes = self._double_votes.get(epoch.id, ())
             self._double_voters[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))

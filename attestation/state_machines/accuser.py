@@ -44,13 +44,17 @@ def prove_contradictions(
 ) -> tuple[Contradiction, ...]:
     """Sign proofs of misbehavior for the contradictory records that were detected since the last call.
 
-    A node writes no proof against its own organization. Those contradictions are returned without a proof, because the
-    operator must be notified.
+    A node writes no proof against its own organization. Those contradictions are returned without a proof, so that the
+    operator can be notified.
 
-    Each call proves one contradiction per member and rule. The others stay queued, as do contradictions whose intent or
-    permits haven't arrived. A contradiction is dropped if `PROOFS_PER_RULE_MAX` has been reached, or if it is a double
-    vote and neither vote would count in any known epoch, for example because the member is already proven to have voted
-    twice there.
+    Each call proves at most one contradiction of each kind per member, and the others stay queued. A contradiction also
+    stays queued until the intent or permits that it refers to have arrived.
+
+    A contradiction is dropped in either of these cases:
+
+    - This node has already written `PROOFS_PER_RULE_MAX` proofs of that kind against the member.
+    - It is a double vote, and neither vote would count in any known epoch. This happens, for example, if the member is
+      already proven to have voted twice in that epoch.
     """
     contradictions: list[Contradiction] = []
     proved: set[tuple[str, str]] = set()
@@ -88,11 +92,11 @@ def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, se
 
 
 def _is_about_known_work(record_set: RecordSet, first: AnyRecord, second: AnyRecord) -> bool:
-    """Check whether two contradictory records refer to their author's own intent or permits, as stored locally.
+    """Check whether two contradictory records are about their author's own work, according to this node's records.
 
-    Vote requests must be for the member's own intent, and materialization records must be under its own permits. The
-    contradiction stays queued until those records arrive, so that a member can't exhaust the limit of proofs against it
-    with records about work that doesn't exist.
+    Vote requests must be for the author's own intent, and materialization records must be under the author's own
+    permits. No proof of misbehavior is written until this check passes. A node writes only a limited number of proofs
+    against each member, and a member could otherwise use them up with records about work that doesn't exist.
     """
     match first.body:
         case VoteRequest():

@@ -59,7 +59,10 @@ class AcknowledgmentIndex:
         return bool(self._pending)
 
     def add_pending(self, adverse: bytes) -> None:
-        """Queue a stored revocation or suspension for acknowledgment, as it may still be waiting for its subject."""
+        """Queue a stored revocation or suspension to be acknowledged.
+
+        It may not have been acknowledged yet if the record that it revokes or suspends hadn't arrived.
+        """
         self._pending[adverse] = None
 
     def discard_pending(self, records: Iterable[AnyRecord]) -> None:
@@ -73,15 +76,15 @@ class AcknowledgmentIndex:
     def drain_pending(self) -> tuple[bytes, ...]:
         """Return the IDs of the revocations and suspensions that are queued for acknowledgment, and clear the queue.
 
-        These are the records that arrived since the last call, or whose subject has arrived since then.
+        A revocation or suspension is queued when it arrives, and again if the record that it is about arrives later.
         """
         new, self._pending = tuple(self._pending), {}
         return new
 
     def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:
-        """Requeue the revocation or suspension `adverse` for acknowledgment when the record `subject` arrives.
+        """Postpone acknowledging a revocation or suspension until the record that it is about (`subject`) arrives.
 
-        If a member has too many records waiting, its own oldest record is dropped, so other members aren't affected.
+        If one member has too many postponed records, that member's oldest is dropped, so other members aren't affected.
         """
         self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
         queue = self._waiting_by_member.setdefault(adverse.member, {})

@@ -1,9 +1,8 @@
 """Acknowledges the revocations and suspensions that this node receives, and reports when a quorum has done so.
 
-A revocation is effective once a quorum q of the n members has acknowledged it. At that point, at most n - q members
-haven't acknowledged it, and at most f of the others are dishonest, where f is the number of faulty members that the
-coalition tolerates. Together they are fewer than q, so a permit that depends on the revoked record can no longer reach
-a quorum.
+Once a quorum has acknowledged a revocation, no new permit can depend on the revoked record. Only two kinds of member
+could still vote for such a permit: those that haven't acknowledged the revocation, and dishonest ones. With n members,
+a quorum of q, and at most f dishonest members, that makes at most n - q + f votes, which is fewer than q.
 
 Spec: docs/spec/decision.md section 8.
 """
@@ -45,11 +44,11 @@ class AcknowledgmentStatus:
 def acknowledge_revocations(
     record_set: RecordSet, identity: SigningIdentity, now: int
 ) -> tuple[SignedRecord, ...]:
-    """Sign acknowledgments, with this node's key, for new revocations and suspensions of records that it has.
+    """Sign acknowledgments of newly received revocations and suspensions, using this node's key.
 
-    A record is new if it or its subject arrived since the last call. Call this function after the records have been
-    written to disk. A record is acknowledged only if its author may revoke its subject. Suspensions are acknowledged
-    even if they have expired.
+    A revocation or suspension is acknowledged only once this node has the record that it is about, and only if its
+    author may revoke that record. Suspensions are acknowledged even if they have expired. Call this function after the
+    received records have been written to disk.
     """
     to_acknowledge: list[bytes] = []
     for adverse_id in record_set.acknowledgments.drain_pending():
@@ -74,13 +73,17 @@ def _get_acknowledging_keys(record_set: RecordSet, adverse: bytes, member: str) 
 
 
 def _revokes_known_record(record_set: RecordSet, record: AnyRecord) -> bool:
-    """Check whether `record` validly revokes or suspends a record that this node has.
+    """Check whether `record` validly revokes or suspends a target record that this node has.
 
-    If a subject hasn't arrived, `record` is queued to wait for it. The record has no effect if votes skip it because
-    its subject has too many adverse records. A suspension counts even after it has expired.
+    If the target hasn't arrived, `record` is queued to wait for it. A suspension counts even after it has expired.
+    `record` doesn't count if the target already has so many revocations and similar records that votes would skip this
+    one.
 
-    The signer must belong to the subject's member, and must be the organization, the subject's signer (any node, for a
-    voucher or an offer), or a key above that signer in its credential chain.
+    The signer must belong to the same member as the target, and must be one of the following:
+
+    - The organization key.
+    - The key that signed the target, or a key higher up in that key's credential chain.
+    - Any of the member's nodes, if the target is a voucher or an offer.
     """
     for subject in record.header.subject:
         target = record_set.get(subject)

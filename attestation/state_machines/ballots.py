@@ -1,8 +1,9 @@
-"""Counts the prepare and commit votes in ballots on the next epoch, and decides when a member may sign them.
+"""Counts the votes in the ballots that choose the next epoch, and decides when a member may cast them.
 
-In a ballot, a member first *prepares* an epoch. When a quorum has prepared that epoch, the member *commits* it. A
-quorum of commits in one ballot chooses the epoch. As long as at most `faults` members break these rules, two different
-epochs can never be chosen, regardless of which messages are reordered or lost.
+Each ballot is a numbered round with two phases. A member first votes to *prepare* a proposed epoch. When a quorum has
+prepared that epoch, the member votes to *commit* it. A quorum of commits in one ballot chooses the epoch. As long as
+the number of dishonest members is within the coalition's tolerance, two different epochs can never be chosen, even if
+messages are reordered or lost.
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -28,11 +29,11 @@ class BallotChoice(NamedTuple):
 
 
 class MemberBallotState(NamedTuple):
-    """One member's progress in the ballots on the next epoch.
+    """One member's progress in the ballots (numbered voting rounds) that choose the next epoch.
 
     Attributes:
-        last: the highest ballot in which the member prepared or committed an epoch, or -1 if there is none.
-        lock: the ballot and epoch of the member's latest commit.
+        last: the highest ballot in which the member cast any vote, or -1 if there is none.
+        lock: the ballot and proposed epoch of the member's latest final vote (`commit`).
     """
 
     last: int = -1
@@ -42,13 +43,14 @@ class MemberBallotState(NamedTuple):
 def may_prepare(
     member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
-    """Check whether a member may sign a `prepare` vote for the ballot and epoch in `choice`.
+    """Check whether a member may cast a first-phase vote (`prepare`) for a proposed epoch in a ballot.
 
-    The ballot must be later than the member's last ballot. After a commit, the member may prepare only the same epoch,
-    or an epoch that a quorum prepared in a ballot between that commit and this ballot.
+    `choice` contains the ballot number and the proposed epoch. The ballot must be later than any in which the member
+    has voted. If the member has already cast a final vote (`commit`) for a different epoch, there is one more
+    condition: a quorum must have prepared the proposed epoch in a ballot between that commit and this ballot.
 
     Args:
-        prepared: the choices that a quorum has prepared.
+        prepared: the (ballot, epoch) pairs that a quorum has prepared.
     """
     if choice.ballot <= member_state.last:
         return False
@@ -63,10 +65,10 @@ def may_prepare(
 def may_commit(
     member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
-    """Check whether a member may sign a `commit` vote for the ballot and epoch in `choice`.
+    """Check whether a member may cast its final vote (`commit`) for a proposed epoch in a ballot.
 
-    A quorum must have prepared the choice, and the member must not have committed in this ballot or voted in a later
-    one.
+    `choice` contains the ballot number and the proposed epoch. A quorum must have cast first-phase votes (`prepare`)
+    for that choice. The member must not have committed in this ballot, or voted in a later one.
     """
     is_committed = member_state.lock is not None and member_state.lock.ballot == choice.ballot
     return choice in prepared and choice.ballot >= member_state.last and not is_committed
@@ -94,11 +96,12 @@ class BallotTracker:
             self.add(record)
 
     def add(self, record: AnyRecord) -> None:
-        """Count a verified `prepare` or `commit` record, ignoring other records and keys that can't vote in this epoch.
+        """Count a verified `prepare` or `commit` vote on the next epoch, and ignore any other record.
 
-        A key can vote if the epoch lists it for ballots, or if its organization has certified it since the ballot key
-        was listed. Only distinct members count toward a quorum. A commit locks its member to the highest choice that
-        the member has committed.
+        A vote counts only if it is signed with the key that the epoch lists for the member's ballots, or with a key
+        that the member certified after that listing. Each member counts once toward a quorum. The tracker also
+        remembers each member's commit from the highest ballot, because it limits which epochs that member may prepare
+        later.
         """
         if not (has_body_type(record, Prepare) or has_body_type(record, Commit)):
             return
@@ -136,9 +139,10 @@ class BallotTracker:
         return self._members[ballot % len(self._members)]
 
     def list_opened_ballots(self, until: int) -> list[BallotChoice]:
-        """Return each member's latest opened ballot up to `until`, with its proposed epoch, newest first.
+        """Return the latest ballot that each member started, with the epoch that it proposed, newest first.
 
-        There is one entry per member, so a member that opens many ballots can't hide another member's ballot.
+        Only ballots numbered up to `until` are considered. There is one entry per member, so a member that starts many
+        ballots can't hide another member's ballot.
         """
         choices: list[BallotChoice] = []
         for opened in self._opened.values():
@@ -147,11 +151,11 @@ class BallotTracker:
         return sorted(choices, reverse=True)
 
     def compute_backoff_exponent(self, member: str) -> int:
-        """Return how many times `member` must double the pause between the ballots that it opens.
+        """Return the exponent for the backoff between the ballots (voting rounds) that `member` starts.
 
-        The pause doubles for each ballot that the member has opened since a quorum last took part, because the others
-        may be offline. Every third earlier ballot also counts, because messages may take longer than one ballot to
-        arrive.
+        The pause doubles for each ballot that the member has started since a quorum last voted, because the other
+        members may be offline. It also doubles once for every three ballots that the member started before then,
+        because messages may take longer than one ballot to arrive.
         """
         last_ballots = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])

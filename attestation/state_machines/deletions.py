@@ -1,7 +1,7 @@
 """Deletion records, in which a writer states that it deleted a version's files, or searched and found none.
 
-A deletion record has the outcome `withdrawn`, which makes it an adverse record like a revocation, so every member
-fetches it. Its subject isn't the version itself, so it doesn't affect the evaluation of any vote request.
+A deletion record has the outcome `withdrawn`, so every member fetches it, as they do revocations. Unlike a revocation,
+it doesn't list the version's ID as the record that it is about, so it never affects a vote.
 
 Spec: docs/spec/lineage.md section 5.1.
 """

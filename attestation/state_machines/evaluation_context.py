@@ -1,7 +1,10 @@
 """Builds the context in which a voter evaluates a vote request.
 
-The context adds the records that this node has and that bear on the request: adverse records such as revocations,
-conflicting records, and the certificates and credentials of the signers.
+Besides the records that the request lists, the context includes the following records from this node:
+
+- Revocations, failed checks, and other records that count against the request.
+- Records that conflict with those in the request.
+- The certificates and credentials of the signers.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ def build_evaluation_context(
 ) -> EvaluationContext:
     """Build the context for evaluating a vote request, including the known records that may count against it.
 
-    Those are adverse records such as revocations, conflicting records, and newer owner policies.
+    Examples of such records are revocations, conflicting records, and newer versions of an owner's policy.
     """
     authorities = collect_authority_ids(intent, vote_request, dependency_records, record_set.get)
     voucher_epochs = (
@@ -75,9 +78,11 @@ def collect_authority_ids(
 def find_adverse_records(
     subject_ids: Iterable[bytes], record_set: RecordSet
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
-    """Return the adverse records against `subject_ids`, and the credentials of the reports' authors, both by ID.
+    """Return the revocations, failure reports, and similar records about the records in `subject_ids`.
 
-    The adverse records include any revocations and suspensions of those reports and credentials.
+    The result is a pair of mappings by ID. The first contains those records, and the second contains the credentials of
+    the reports' authors. If one of the reports or credentials was itself revoked or suspended, the first mapping
+    includes that revocation or suspension too.
     """
     adverse = record_set.list_adverse_records(subject_ids)
     links = collect_reporter_credentials(adverse, record_set.get)

@@ -1,8 +1,8 @@
 """Decides whether an invalidated version is rolled back or quarantined, and which derived versions are tainted.
 
-Like the other state machines, this module does no I/O. The same records count against a version as against an input
-(`comity.attestation.evaluation.adverse`), so a node acts only on records that voters would also consider. The
-consequences follow from the set of known records, regardless of the order in which they arrived.
+A node acts only on the failure reports and revocations that voters would also accept if the version were a step's input
+(see `comity.attestation.evaluation.adverse`). The consequences follow from the set of known records, regardless of the
+order in which they arrived. This module does no I/O.
 
 Spec: docs/spec/lineage.md section 5.
 """
@@ -66,7 +66,8 @@ class VersionFindings:
     """The problems reported for one version, evaluated as this node would evaluate them when voting.
 
     Attributes:
-        codes: the cause codes that count against the version, and the reason if an adverse record disqualified it.
+        codes: the cause codes that count against the version. If its record was disqualified, for example by a
+            conflicting record, the code for that reason is included.
         tainted: whether one of the version's inputs was invalidated.
     """
 
@@ -103,10 +104,10 @@ def is_version_out_of_date(record_set: RecordSet, version: bytes, now: int) -> b
 def compute_version_adverse_effects(
     record_set: RecordSet, version: VersionRecord, now: int
 ) -> AdverseEffects | None:
-    """Return the current effects of adverse records, such as failed checks, on a version.
+    """Return the current effects of failed checks, conflicting records, and similar records on a version.
 
-    Return `None` if the epoch's taxonomy and policies haven't arrived yet. The version's intent isn't needed, because
-    it may have been pruned while a result in another coalition is still derived from the version.
+    Return `None` if the epoch's taxonomy and policies haven't arrived yet. This works without the version's intent,
+    which may have been pruned even though data in another coalition is still derived from the version.
     """
     governance = record_set.get_governance()
     if governance is None:
@@ -134,7 +135,7 @@ def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -
 def resolve_head_version(record_set: RecordSet, newest: bytes) -> bytes | None:
     """Return the ID of a partition's effective latest version, taking rollbacks into account.
 
-    `newest` is the committed version with the highest generation. If it was rolled back, the result is the latest
+    `newest` is the committed version with the highest version number. If it was rolled back, the result is the latest
     earlier version that was neither rolled back nor quarantined, or `None` if no such version is known.
     """
     # Most versions have no adverse records, so avoid loading them. An asset may have thousands of partitions.
@@ -186,21 +187,22 @@ def retract_failed_version(
     is_newest: bool,
     passes_access_check: Callable[[VersionRecord], bool],
 ) -> SignedRecord | None:
-    """Roll back or quarantine this organization's own version if a valid verification of it has failed.
+    """Roll back or quarantine one of this organization's versions after it has failed verification.
 
-    A partition's latest version is rolled back if the step is reversible, and an earlier version passes the node's
-    access check and contains no more than this version's permit allows. Otherwise the version is quarantined.
+    A rollback restores the latest earlier version in the same environment that wasn't itself rolled back or
+    quarantined. It happens only if all of the following are true, and otherwise the failed version is quarantined:
 
-    The only rollback candidate is the latest earlier version in the same environment that wasn't itself retracted.
-    There is no rollback in the environments in `ISOLATED_ENVIRONMENTS`, or if this version was restricted by a filter
-    list, because the list may have grown since the earlier version.
+    - The failed version is its partition's latest, and its step is reversible.
+    - It wasn't written by a dry run, a sample, or an isolated run (`ISOLATED_ENVIRONMENTS`).
+    - It wasn't restricted by a filter list, because the list may have grown since the earlier version.
+    - The earlier version passes the node's access check, and contains no more than the failed version's permit allows.
 
     Args:
-        is_newest: whether the version is the effective latest version of its partition.
+        is_newest: whether the failed version is the effective latest version of its partition.
         passes_access_check: a predicate for whether the node allows rolling back to an earlier version.
 
     Returns:
-        The signed record that retracts the version, or `None` if there is nothing to retract.
+        The signed record of the rollback or quarantine, or `None` if neither is needed.
     """
     if (
         materialization.member != identity.member
@@ -245,9 +247,9 @@ def _can_roll_back(
 ) -> bool:
     """Check whether `version` can be rolled back to an earlier version.
 
-    The intent must declare the step reversible, and the earlier version must pass the access check and satisfy the
-    newer permit. Versions in the environments in `ISOLATED_ENVIRONMENTS` replace no earlier version, so they can't be
-    rolled back.
+    The intent must declare the step reversible. The earlier version must pass the caller's access check, and must
+    comply with the permit of `version`. A version from a dry run, a sample, or an isolated run replaces no earlier
+    version, so it can't be rolled back.
     """
     permitted = find_permitted_partition(version.body, record_set.get)
     if version.header.realm in ISOLATED_ENVIRONMENTS or permitted is None or not permitted.group.reversible:
@@ -297,22 +299,21 @@ def update_taint_records(
     *,
     knows_origins: bool = True,
 ) -> tuple[SignedRecord, ...]:
-    """Sign records that mark a version as tainted by its inputs, or that revoke this node's earlier taint records.
+    """Update this node's records of whether a version is tainted by its inputs, and return the newly signed records.
 
-    An organization does this for versions that it wrote or partly owns.
+    This applies only to versions that this organization wrote or partly owns. An input is *invalidated* if it has a
+    reported problem or is itself tainted. It is *out of date* if a withdrawal of consent affects it, which counts as
+    worse. The worst input decides what happens:
 
-    - If an input was invalidated and no member's taint record applies yet, the node writes one.
-    - If an input is out of date and the version isn't yet, the node writes a taint record with that cause.
-    - If all inputs are known, the node revokes its taint records whose cause no longer applies. After
-      `TAINT_RECORDS_MAX` records, the last one is permanent.
+    - If it is invalidated, the node signs a taint record, unless some member already has.
+    - If it is out of date, the node signs a taint record with that cause, unless the version is already out of date.
 
-    An input counts as invalidated if a reported problem or a taint record applies to it, and as out of date if a
-    withdrawal of consent affects it. The worst input or origin decides, and out of date is worse than invalidated.
+    The node also revokes its own taint records whose cause no longer applies, provided that it knows all of the inputs.
+    Once it has signed `TAINT_RECORDS_MAX` taint records for a version, the last one is permanent.
 
     Args:
-        origins: the origins of the version's cross-coalition inputs, each with the validity of its data as known to the
-            writer.
-        knows_origins: whether the writer has all the versions behind those cross-coalition inputs.
+        origins: the version's inputs from other coalitions, each with its validity as known to the writer.
+        knows_origins: whether the writer has all the versions behind those inputs.
     """
     state = materialization.header.governance
     if materialization.header.outcome != "promoted" or state is None:
@@ -363,9 +364,10 @@ def update_taint_records(
 
 
 def infer_input_validity(record_set: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
-    """Return the worst validity of a version's inputs, as shown by the taint records that apply to the version.
+    """Return the worst validity among a version's inputs, such as invalidated or out of date.
 
-    The inputs' own records don't have to be available.
+    The result is inferred from the records that mark the version itself as tainted, so the inputs' own records don't
+    have to be available.
     """
     effects, inputs = (
         compute_version_adverse_effects(record_set, version, now),

@@ -1,10 +1,11 @@
-"""Tracks drafts of the next epoch, their expiry and declines, and chooses this member's vote in each ballot.
+"""Tracks drafts of the next epoch, and chooses this member's vote in each ballot on them.
 
-This state machine does no I/O and has no state other than the drafts. What it must sign follows from the known records
-and the time, so a restart changes nothing.
+It also tracks when each draft expires and which members declined it. This state machine does no I/O and has no state
+other than the drafts. What it must sign follows from the known records and the time, so a restart changes nothing.
 
-Time since the start of the epoch is divided into ballots of `BALLOT_S` seconds. Clocks only determine who opens a
-ballot and when. No clock error can cause two epochs to be chosen (see `attestation/state_machines/ballots.py`).
+The time since the current epoch started is divided into ballots, which are voting rounds of `BALLOT_S` seconds. Clocks
+only determine who starts a ballot and when. No clock error can cause two epochs to be chosen (see
+`attestation/state_machines/ballots.py`).
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -111,8 +112,8 @@ class EpochDrafts:
     """The drafts of the next epoch, and this node's participation in the ballots on them.
 
     Args:
-        identity: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
-            that its key replaced.
+        identity: the node's signing identity. The node votes in ballots if the epoch lists either the node's current
+            key or the key that it replaced.
         earlier: the node's earlier keys, in case the epoch lists one of them.
     """
 
@@ -190,15 +191,18 @@ class EpochDrafts:
         return None
 
     def sign_next_ballot_vote(self, now: int) -> SignedRecord | None:
-        """Sign and return the ballot vote that this organization should cast now, or `None` if there is none.
+        """Sign and return this organization's next vote on a draft epoch, or `None` if no vote is due.
 
-        A `commit` takes priority over a `prepare` in the newest open ballot. Store the record durably before sending
-        it, and then call this method again.
+        Store the record durably before sending it, and then call this method again. A draft is considered only if it
+        is fully signed and starts no later than `VOTE_REQUEST_AHEAD_S` seconds after `now`.
 
-        Only fully signed drafts that start by `now` plus `VOTE_REQUEST_AHEAD_S` are considered. A commit requires
-        prepares from a quorum, and no vote from this member in a later ballot. A prepare requires a ballot after the
-        member's last one. After a commit, a different draft is prepared only if a quorum prepared it in an intervening
-        ballot. A withdrawn or expired proposal is prepared only if a quorum has already prepared it.
+        Each ballot (voting round) has two phases: members first `prepare` a draft, and then `commit` it. This method
+        commits if it can, which requires that a quorum has prepared the draft and that this member hasn't voted in a
+        later ballot. Otherwise, it prepares a draft in the newest open ballot that meets these conditions:
+
+        - The ballot is later than any in which this member has voted.
+        - If this member has committed a different draft, a quorum has prepared the new draft in a ballot in between.
+        - If the draft is withdrawn or expired, a quorum has already prepared it.
         """
         epoch, ballots = self._record_set.epoch, self._record_set.ballots
         ready = {
@@ -239,9 +243,10 @@ class EpochDrafts:
     def _find_ballot_signer(self) -> tuple[Signer, bytes] | None:
         """Return the key that this node uses in ballots and the certificate to attach, or `None` if it doesn't vote.
 
-        An organization has one vote. If the key that the epoch lists is gone, the node that had it continues with its
-        new key, and the organization's other nodes don't vote. An organization key of this epoch must have certified
-        the new key, no earlier than when the old key was listed.
+        An organization has one vote, which is cast with the key that the epoch lists for it. If that key has been
+        replaced, the same node votes with its new key, and the organization's other nodes still don't vote. The new
+        key's certificate must be signed by one of this epoch's organization keys, and must not predate the listing of
+        the old key.
         """
         epoch, member = self._record_set.epoch, self._identity.member
         listed = epoch.get_ballot_key_id(member)
@@ -286,10 +291,11 @@ class EpochDrafts:
         return (now - self._record_set.epoch.body.started) // BALLOT_S
 
     def _compute_current_ballot(self, now: int) -> int:
-        """Return the current ballot number by the clock, or a later number if too few members can still vote in it.
+        """Return the number of the ballot (voting round) that members should vote in now.
 
-        Members whose clocks were ahead can't vote in ballots before their last one, and the others may not form a
-        quorum without them. In that case, everyone continues after the lowest ballot that a quorum hasn't passed yet.
+        Normally the number follows from the clock. However, a member whose clock was ahead may already have voted in a
+        later ballot, and can't go back to an earlier one. If too few members are left to form a quorum, the number
+        skips ahead to a ballot in which a quorum can still vote.
         """
         ballots, by_clock = self._record_set.ballots, self._compute_clock_ballot(now)
         last_ballots = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
@@ -305,9 +311,10 @@ class EpochDrafts:
         return ballots.get_leader(ballot) == member and (is_turn or ballot > self._compute_clock_ballot(now))
 
     def _choose_preferred_draft(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
-        """Return the ID of the draft epoch to open a ballot with, or `None` if there is none.
+        """Return the ID of the draft epoch to propose when starting a ballot, or `None` if there is none.
 
-        This is the draft that a quorum prepared last, or else the oldest draft that is neither withdrawn nor expired.
+        The first choice is the draft that most recently won a quorum of first-phase (`prepare`) votes. Otherwise, it is
+        the oldest draft that is neither withdrawn nor expired.
         """
         prepared = max((c for c in self._record_set.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:

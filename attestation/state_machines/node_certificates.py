@@ -11,11 +11,11 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """Return the members' node certificates that are valid at `now` and not revoked or suspended, newest first.
 
-    Only the organization's own key can revoke its certificate. Records from other members, or from the organization's
-    agents, can't disconnect a node.
+    Only an organization key can revoke that organization's node certificates, so neither other members nor the
+    organization's agents can disconnect a node.
 
-    If an organization has replaced its key, certificates signed with the old key stay valid until it certifies a node
-    with its current key. This lets other members receive the new certificate over existing connections.
+    If an organization replaces its key, certificates signed with the old key stay valid until the new key has certified
+    a node. This lets other members receive the new certificate over existing connections.
     """
     certificates = record_set.list_by_type(NodeCertificate)
     members_on_current_key = {
@@ -36,8 +36,8 @@ def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRec
 def list_expired_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """Return the expired node certificates of the members that have no valid certificate.
 
-    Only each node's newest certificate is included, and only if expiry is its sole problem. The organization may have
-    signed a new certificate that hasn't arrived yet, in which case only its own node can deliver it.
+    These are useful because such a member may have a new certificate that only its own node can deliver. Only each
+    node's newest certificate is included, and only if expiry is its sole problem.
     """
     members_with_valid_nodes = {record.member for record in list_valid_certificates(record_set, now)}
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
@@ -54,8 +54,8 @@ def list_expired_certificates(record_set: RecordSet, now: int) -> list[VerifiedR
 def list_former_member_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """Return the newest certificate, even if expired, of each node whose organization has left the coalition.
 
-    Such a node may have been offline when the others changed the coalition, and has to learn from them that it has
-    left. It has no way to deliver a new certificate to them.
+    Such a node may have been offline when it was removed, and has to learn of its removal from the remaining members.
+    Expired certificates are included because the node has no way to deliver a new one.
     """
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
     for record in sorted(record_set.list_by_type(NodeCertificate), key=_get_signing_order):

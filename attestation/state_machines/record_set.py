@@ -1,10 +1,10 @@
-"""Admits, parks, or rejects a member's records, indexes them, and tracks the current epoch and policies.
+"""Stores and indexes the records that a member has received, and tracks the current epoch and policies.
 
-Records are verified when they arrive, and can be looked up by ID, subject, and name.
+Records are verified when they arrive, and one that fails is rejected with the reason. Accepted records can be looked up
+by ID, by name, or by the record that they are about.
 
-The order of arrival doesn't matter. If the certificate or credential that authorizes a record hasn't arrived yet, the
-record is parked, up to a limit, and is retried when that authority arrives. A record that fails verification is
-rejected with the reason.
+The order of arrival doesn't matter. If a record arrives before the certificate or credential for its signing key, it is
+buffered (parked) and retried later. The buffer has a size limit.
 """
 
 from __future__ import annotations
@@ -127,11 +127,12 @@ class RecordSet:
     Args:
         engines: the evaluation engines that this member supports, by ID.
         load: a function that loads a stored record that isn't in memory, by ID.
-        load_about: a function that loads the stored execution log records that refer to a subject.
-        load_slot: a function that loads the stored, committed materialization records of a version slot.
-        load_launches: a function that loads the stored intents under a launch ticket, one for each of the first runs.
-        validates: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
-            later, for the records that it retains.
+        load_about: a function that loads the stored execution log records that are about a given record.
+        load_slot: a function that loads the stored, committed materialization records with a given writer, asset,
+            partition, and version number.
+        load_launches: a function that loads one stored intent for each of the first runs that used a launch ticket.
+        validates: whether to compile rules and detect contradictions as records arrive. Code that reads a bundle turns
+            this off, and does both later for the records that it retains.
     """
 
     def __init__(
@@ -185,19 +186,20 @@ class RecordSet:
     def adopt_epoch(
         self, record: SignedRecord, now: int | None = None, commits: Iterable[SignedRecord] = ()
     ) -> EpochState:
-        """Verify the next epoch (or the genesis epoch, at first), add it to the chain, and return its state.
+        """Verify the next epoch, add it to the coalition's chain of epochs, and return it.
 
-        An epoch that is already in the chain is returned unchanged.
+        If the chain is empty, the record must be the coalition's first epoch. An epoch that is already in the chain is
+        returned unchanged.
 
         Args:
-            commits: ballot commits to consider in addition to those already in this record set.
-            now: this node's clock, in whole seconds. An epoch that starts more than `VOTE_REQUEST_AHEAD_S` from now is
-                stored, and takes effect through `activate_due_epochs`. If `now` is `None`, the start time is ignored,
-                for example to read old records.
+            commits: final ballot votes for the epoch, to consider in addition to those already in this record set.
+            now: this node's clock, in whole seconds. An epoch that starts more than `VOTE_REQUEST_AHEAD_S` seconds from
+                now is stored, and takes effect later through `activate_due_epochs`. If `now` is `None`, the start time
+                is ignored, for example to read old records.
 
         Raises:
             `VerificationError`, `DecodeError`: if the record isn't the next epoch, if it lacks a required signature or
-                the commits that chose it, or if `FUTURE_EPOCHS_MAX` epochs are already waiting to start.
+                the required ballot votes, or if `FUTURE_EPOCHS_MAX` epochs are already waiting to start.
         """
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
@@ -283,7 +285,7 @@ class RecordSet:
         return self._select_engine()[1]
 
     def _select_engine(self) -> tuple[bytes, Edition]:
-        """Return the ID and protocol edition of the current epoch's evaluation engine.
+        """Return the ID of the current epoch's evaluation engine, and the protocol version that it implements.
 
         The result is cached, because it is needed for every incoming record.
         """
@@ -332,8 +334,8 @@ class RecordSet:
         """Return `epoch` with its taxonomy and compiled policies, or `None` if any is missing or fails to compile.
 
         Args:
-            engine_and_edition: the evaluation engine and its protocol edition. The default is the engine that this
-                member uses in that epoch.
+            engine_and_edition: the ID of the evaluation engine to use, and the protocol version that it implements. The
+                default is the engine that this member uses in that epoch.
         """
         body = epoch.body
         taxonomy = self._find_body(Taxonomy, body.taxonomy)
@@ -390,17 +392,19 @@ class RecordSet:
         already_validated: bool = False,
         verified_before: bool = False,
     ) -> AdmissionResult:
-        """Verify and add `records`, and then any parked records that were waiting for them.
+        """Verify and add `records`, along with any buffered records that were waiting for them.
 
-        A record is parked until its authority (the certificate or credential for its key) arrives. Epochs, records from
-        other coalitions, and records that fail a check are returned as rejected. Records that are already in memory are
-        skipped.
+        A record is buffered (parked) until the certificate or credential for its signing key arrives. Epochs, records
+        from other coalitions, and records that fail a check are returned as rejected. Records that are already in
+        memory are skipped.
 
         Args:
-            source: the sender of the records. If a sender has too many parked records, its oldest are dropped.
-            already_validated: skip checking that the epoch's engines can read a record and that binding rules compile,
-                because an earlier process did so. The checks are also skipped for records that this call unparks.
-            verified_before: skip checking signatures, names, and proofs, except for unparked records.
+            source: the sender of the records. If a sender has too many buffered records, its oldest are dropped.
+            already_validated: whether an earlier process already checked that the coalition's protocol version supports
+                these records and that their rules compile. If so, both checks are skipped, also for records that this
+                call takes from the buffer.
+            verified_before: whether to skip checking signatures, record names, and proofs of misbehavior. Records from
+                the buffer are always checked.
         """
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
@@ -496,10 +500,12 @@ class RecordSet:
         return any(digest in state.body.policies for state in self.chain)
 
     def _require_readable(self, record: AnyRecord) -> None:
-        """Reject a record that members on an older protocol edition would reject, so that it can't bind them too.
+        """Reject a record that is too new or too large for the protocol version that the coalition uses.
+
+        Members that run older software would reject the record, so it must not take effect on this node either.
 
         Raises:
-            `DecodeError`: if the record exceeds the limits of the epoch's engines, or has a rule that they don't
+            `DecodeError`: if the record exceeds that version's limits, or contains a rule that the version doesn't
                 support.
         """
         size = len(record.record.body_bytes or b"")
@@ -565,7 +571,7 @@ class RecordSet:
             self._remove_from_indexes(record)
 
     def _remove_from_indexes(self, record: AnyRecord) -> None:
-        """Remove `record` from the indexes, so that the next query about its subjects or slot reads the store again."""
+        """Remove `record` from the in-memory indexes, so that the next query that could return it reads the store."""
         slot = get_version_slot(record)
         if slot is not None:
             self._slots.pop(slot, None)
@@ -577,10 +583,12 @@ class RecordSet:
                 self._ids_by_subject.pop(subject, None)
 
     def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
-        """Index a record, and queue any contradiction that it reveals for a later proof of misbehavior.
+        """Index a record and, if it contradicts another, queue the pair for a later proof of misbehavior.
 
-        A key may sign one vote request and one vote per intent and time (a round), and a member may commit one version
-        per generation of a partition (a slot). A contradictory record stays in the record set.
+        The record stays in the record set either way. There are two kinds of contradiction:
+
+        - A key signs two vote requests, or two votes, for the same intent and request time.
+        - A member commits two versions of a partition with the same version number.
         """
         round_ = get_voting_round(verified)
         if round_ is not None:
@@ -649,14 +657,17 @@ class RecordSet:
         return self.accusations.find_double_voters(state) if state is not None else frozenset()
 
     def get_committed_version_ids(self, slot: VersionSlot) -> frozenset[bytes]:
-        """Return the IDs of the committed materialization records of a version slot, whether in memory or stored."""
+        """Return the IDs of the committed materialization records for one version, whether in memory or stored.
+
+        `slot` identifies the version by its writer, asset, partition, and version number.
+        """
         return frozenset(self._load_slot_version_ids(slot))
 
     def list_adverse_records(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
-        """Return the adverse records, such as revocations and failed checks, about any of `subjects`, sorted by ID.
+        """Return the revocations, failed checks, and similar records about the IDs in `subjects`, sorted by ID.
 
-        A revocation or suspension is included if its subject is known and its author may revoke that subject. Those
-        from other authors have no effect, and can't crowd out valid ones.
+        A revocation or suspension is included only if this node has the record that it is about, and its author may
+        revoke that record. Unauthorized ones therefore can't crowd out valid ones.
         """
         return self.state.find_adverse_records(subjects, self._find_authorized_revokers)
 
@@ -711,7 +722,7 @@ class RecordSet:
         return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_BY_BODY_TYPE[body_type]))
 
     def find_conflicting_versions(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Return other committed versions with the same writer, asset, partition, and generation as `record`.
+        """Return other committed versions with the same writer, asset, partition, and version number as `record`.
 
         Stored records are included. If there is such a conflict, neither version is valid as lineage.
         """
@@ -727,10 +738,10 @@ class RecordSet:
         return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
 
     def _load_slot_version_ids(self, slot: VersionSlot) -> set[bytes]:
-        """Return the IDs of a slot's committed versions, limited to the lowest `SLOT_RIVALS_MAX` IDs.
+        """Return the IDs of the committed records with a given writer, asset, partition, and version number.
 
-        The result is the cached set itself, not a copy. The store is read once, and again only if the slot was evicted
-        from the cache.
+        Only the lowest `SLOT_RIVALS_MAX` IDs are retained. The result is the cached set itself, not a copy. The store
+        is read only if the set isn't cached.
         """
         version_ids = self._slots.get(slot)
         if version_ids is None:
@@ -743,10 +754,10 @@ class RecordSet:
         return version_ids
 
     def list_permit_records(self, permit: bytes) -> tuple[AnyRecord, ...]:
-        """Return the start records and output records under `permit`, sorted by ID.
+        """Return the records of the work that was started or written under `permit`, sorted by ID.
 
-        The store is read only once per permit, because new records are admitted here as they are written. That matters
-        for a permit with many partitions, each of which has its own start record.
+        The store is read only once per permit, because later records are added to this record set as they are written.
+        That saves time for a permit with many partitions, each of which has its own start record.
         """
         if permit not in self._loaded_permits:
             self._loaded_permits[permit] = None

@@ -1,10 +1,11 @@
-"""Decides whether a partner may get a copy of a version now, and signs approvals, declines, and copy records.
+"""Decides whether a partner may get a copy of a version now, and signs the records that concern such copies.
 
-Whether a copy is allowed depends on policy, on approvals, and on the consent of the other owners.
+Those records approve a copy, decline it, or state that it was made. Whether a copy is allowed depends on policy, on
+approvals, and on the consent of the other owners.
 
-People and organizations approve copies with an observation record whose claim is `released_to`, which always has an
-expiry. If the approval covers every version of an asset, its subject is a digest of the asset's name. If it covers one
-version, its subject is the materialization record.
+An approval is a `released_to` statement, signed by a person or an organization, and it always has an expiry. To cover
+one version, it refers to that version's materialization record. To cover every version of an asset, it refers to a
+digest of the asset's name.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -74,12 +75,13 @@ class ReleaseNeeds:
     """The reasons why a member may not get a copy of a version yet. The object is falsy if the copy is allowed.
 
     Attributes:
-        withheld: the data classes that at least one policy with releases doesn't release to the member.
+        withheld: the data classes that some policy doesn't release to the member. Policies that define no releases are
+            ignored.
         approvals: the authority classes whose approval is still missing.
         owners: the other owners of the data that have neither consented nor waived their right to consent.
         needed: the authority classes whose approval the policy requires, whether or not it has been given.
         each_version: the classes in `needed` that must approve this specific version.
-        out_of_date: the asset, if a withdrawal of consent affects the version.
+        out_of_date: the asset's name if a withdrawal of consent affects the version, and otherwise empty.
     """
 
     withheld: tuple[str, ...] = ()
@@ -94,7 +96,7 @@ class ReleaseNeeds:
 
 
 def compute_release_subject(asset: str) -> bytes:
-    """Return the digest that approvals use as their subject when they cover copies of every version of `asset`."""
+    """Return the digest that an approval refers to when it allows copies of every version of `asset`."""
     return sha256(asset.encode())
 
 
@@ -136,12 +138,12 @@ def sign_copy_record(
     claim: str = RELEASED_TO,
     through_node: bool = False,
 ) -> SignedRecord:
-    """Sign a record stating that `member` (or `EVERYBODY`) gets a copy of a version.
-
-    If `claim` is `COPY_WAITS`, the record states that the copy is waiting for approval instead.
+    """Sign a record stating that a partner gets a copy of a version, or that the copy is waiting for approval.
 
     Args:
+        member: the partner, or `EVERYBODY` for all members.
         approvals: the IDs of the approvals of this specific version that authorize the copy.
+        claim: what the record states. Pass `COPY_WAITS` if the copy is waiting for approval.
     """
     numbered = enumerate(approvals[:LISTED_APPROVALS_MAX], 1)
     approval_parameters = {f"approval_{number}": approval.hex() for number, approval in numbered}
@@ -162,7 +164,7 @@ def sign_first_fetch_record(
 ) -> SignedRecord:
     """Sign a record stating that the writer's node is sending a version to `member` for the first time.
 
-    The record repeats any approvals that are listed in the version's earlier copy record.
+    If an earlier record granted the member this copy and listed approvals, the new record repeats them.
     """
     released = record_set.get(find_copy_record_id(record_set, materialization, member), Observation)
     approvals = list_copy_approval_ids(released.body) if released is not None else []
@@ -193,12 +195,12 @@ def is_delivered_by_node(copy: Observation) -> bool:
 
 
 def is_fetch(copy: Observation) -> bool:
-    """Check whether a copy record states that the writer's node has actually sent the version."""
+    """Check whether the record of a partner's copy states that the writer's node has actually sent the version."""
     return is_delivered_by_node(copy) and PERMIT in copy.parameters
 
 
 def is_fetch_permission_only(copy: Observation) -> bool:
-    """Check whether a copy record only allows its recipient to download the version, without recording a download."""
+    """Check whether the record of a partner's copy only allows a download, instead of stating that one happened."""
     return is_delivered_by_node(copy) and PERMIT not in copy.parameters
 
 
@@ -214,8 +216,8 @@ def find_copy_record_id(
 ) -> bytes | None:
     """Return the ID of the record in which the writer states that `member` gets a copy of a version, or `None`.
 
-    The record of a download is chosen only as a last resort, because an approval that was valid at the release may have
-    expired before the download.
+    The record that released the copy is preferred over the record of its download, because an approval that was valid
+    at the release may have expired before the download.
     """
     copies = _iter_copy_records(record_set, materialization, member, in_exchange=in_exchange)
     first = min(copies, key=lambda record: is_fetch(record.body), default=None)
@@ -249,10 +251,10 @@ def _iter_copy_records(
 def list_versions_since_last_copy(
     record_set: RecordSet, newest: VersionRecord, member: str
 ) -> list[VersionRecord]:
-    """Return the versions from `newest` back to the latest version that `member` can have, or `[]` if it has none.
+    """Return a partition's versions from `newest` back to the latest one that is available to `member`.
 
-    If each version needs its own approval (`each_version`), the member has the version that was copied last. Otherwise
-    the result is just `newest`.
+    Normally that is just `newest`. If each version needs its own approval, the list goes back to the last version that
+    was copied for the member, and is empty if there is no such version.
     """
     if member == newest.member or not _needs_per_version_approval(record_set, newest, member):
         return [newest]
@@ -268,9 +270,9 @@ def list_versions_since_last_copy(
 def _needs_per_version_approval(record_set: RecordSet, version: VersionRecord, member: str) -> bool:
     """Check whether `member` can get a version only if that specific version is approved.
 
-    The requirement can come from this coalition's policy, or from the writer's statement that the copy is waiting,
-    because another of the writer's coalitions may impose it. A version exists briefly before that statement does, so a
-    statement about the previous version also counts.
+    This is true if this coalition's policy requires it. Another of the writer's coalitions may also require it, so it
+    is also true if the writer has recorded that the member's copy is waiting for approval. Because that record is
+    written shortly after the version, such a record for the previous version counts too.
     """
     governance = record_set.get_governance()
     policies = [bundle.policy for bundle in governance.policies] if governance is not None else []
@@ -287,7 +289,10 @@ def _list_version_and_previous(record_set: RecordSet, version: VersionRecord) ->
 
 
 def iter_pending_approval_evidence(record_set: RecordSet, newest: VersionRecord) -> Iterator[AnyRecord]:
-    """Yield the records showing that a copy of `newest`, or of the previous version, had to wait for approval."""
+    """Yield the records showing that a partner's copy had to wait for approval.
+
+    Only the version `newest` and the version before it are considered.
+    """
     for version in _list_version_and_previous(record_set, newest):
         for record in filter_by_body_type(Observation, record_set.list_by_subject(version.id)):
             if (record.member, record.body.claim) == (version.member, COPY_WAITS):
@@ -312,14 +317,16 @@ def list_copy_recipients(
 def iter_copy_decisions(
     record_set: RecordSet, governance: Governance, materialization: VersionRecord, member: str, t: int
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
-    """Yield the approvals and declines of a version's copy that are valid at `t`, each with its authority classes.
+    """Yield the valid decisions in which people approved or declined giving `member` a copy of a version.
 
-    Only people in the writer's organization count. The classes are empty for anyone else, and for people who decide on
-    their own work.
+    Each decision is paired with the authority classes in which its signer may decide. These are empty if the signer is
+    outside the writer's organization or is deciding on their own work.
 
-    A decline never expires, and also counts against a copy for `EVERYBODY`. An approval must specify this content, be
-    within its validity period, and not have been set aside by a restore from backup. Either decision is void if it, or
-    a credential that authorizes it, is revoked or suspended.
+    A decision is invalid at time `t` if it, or a credential that authorizes it, is revoked or suspended. In addition:
+
+    - An approval must be for this exact content and be within its validity period. It is ignored while its credential
+      is distrusted because the node was restored from a backup.
+    - A decline never expires. If `member` is `EVERYBODY` (all members), a decline for any single member counts.
     """
     for observation in filter_by_body_type(Observation, record_set.list_by_subject(materialization.id)):
         to = observation.body.parameters.get(MEMBER)
@@ -359,14 +366,18 @@ def find_release_needs(
 ) -> ReleaseNeeds:
     """Return what is still required at time `t` before `member` may get a copy of `version`.
 
-    An out-of-date version is never copied. Other versions require nothing unless a policy defines releases, or an offer
-    or its table definition requires approval. In that case, a copy needs a release of each data class, the required
-    approvals, and the consent of the other owners. For `EVERYBODY`, only approvals for everybody count.
+    A version that a withdrawal of consent has made out of date is never copied. Any other version can be copied freely,
+    unless a policy defines releases or the version is a pooled query response that needs approval. In those cases, a
+    copy needs all of the following:
 
-    Nobody can approve their own work. The authority classes in `each_version` and in an offer require a person in the
-    writer's organization to approve this exact content. An owner consents with its organization key, or through a
-    `release` transition for the asset and purpose. The writer, the recipient, and owners that were never members don't
-    have to consent. Expired, revoked, and suspended approvals are ignored.
+    - The policies must release each of the version's data classes to the member.
+    - The required authority classes must approve. If an approval is required per version or for a pooled query, a
+      person in the writer's organization must approve this exact content.
+    - The owners must consent, either with their organization key or by waiving their right for the asset and purpose.
+      The writer, the recipient, and owners that were never members are exempt.
+
+    Nobody can approve their own work. Expired, revoked, and suspended approvals are ignored. If `member` is `EVERYBODY`
+    (all members), only approvals for all members count.
     """
     if is_version_out_of_date(record_set, version.id, t):
         return ReleaseNeeds(out_of_date=(version.body.asset,))
@@ -409,7 +420,10 @@ def find_release_needs(
 
 
 def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member: str, t: int) -> set[str]:
-    """Return the organizations that approve copies of a version's asset for `member` at `t`, or have waived consent."""
+    """Return the organizations that consent, at time `t`, to `member` getting a copy of a version.
+
+    An organization consents by approving copies of the asset, or by waiving its right to consent.
+    """
     asset, state = version.body.asset, version.header.governance
     approving = {
         record.member
@@ -466,9 +480,9 @@ def may_approve_site_response(
 def is_suppression_override_approved(
     record_set: RecordSet, governance: Governance, site_response: VersionRecord, t: int
 ) -> bool:
-    """Check whether a person has approved sending the statistics that are withheld because of earlier responses.
+    """Check whether a person has approved sending the suppressed statistics in a site's response to a pooled query.
 
-    This applies to a site's response to a pooled query.
+    The approval covers statistics that were suppressed because of the site's earlier responses.
     """
     for record in filter_by_body_type(Observation, record_set.list_by_subject(site_response.id)):
         if (record.body.claim, record.header.outcome, record.role) != (
@@ -489,10 +503,10 @@ def _is_release_to_member(record: VerifiedRecord[Observation], member: str) -> b
 
 
 def _is_approval_valid(record_set: RecordSet, record: VerifiedRecord[Observation], t: int) -> bool:
-    """Check whether an approval is within its validity period at `t`, and neither it nor its credential is revoked.
+    """Check whether an approval is valid at time `t`.
 
-    The approval is also invalid during a suspension, or while this member distrusts the credential because its node was
-    restored from a backup.
+    It must be within its validity period, and neither it nor its credential may be revoked or suspended. It is also
+    invalid while its credential is distrusted because this node was restored from a backup.
     """
     if not record.header.at <= t < record.body.not_after:
         return False
@@ -512,11 +526,11 @@ def _is_not_revoked_or_suspended(record_set: RecordSet, record: AnyRecord, t: in
 def _get_approver_classes(
     record_set: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
-    """Return the authority classes in which `credential` can approve copies of `version`.
+    """Return the authority classes in which the holder of `credential` can approve copies of `version`.
 
-    The credential chain must be valid at `t`, and must allow `approve` for the version's asset, environment, and
-    purpose. It must share no subject or key with the requester's chain, because nobody may approve copies of their own
-    work.
+    The credential chain must be valid at time `t`, and must allow `approve` for the version's asset, environment, and
+    purpose. Because nobody may approve copies of their own work, the chain must have no holder or key in common with
+    the requester's chain.
     """
     state, intent = version.header.governance, record_set.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:

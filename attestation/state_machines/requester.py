@@ -114,14 +114,15 @@ class IntentFiled:
     """An event that submits one of this organization's intents, with records such as a launch ticket or evidence.
 
     Attributes:
-        after: the time `t` of the last vote request that an earlier process sent. New requests use a later time.
-        request_count: the number of vote requests that earlier processes sent. The request limit and the backoff apply
-            across processes.
-        together: whether the outputs must be written together, as in `TrackedIntent`.
-        expects_evidence: whether a hardware device is about to provide evidence. The first vote request waits for it,
-            for a limited time.
-        expects_vouchers: whether vouchers are about to be collected. The first vote request waits for them in the same
-            way.
+        after: the timestamp of the last vote request for this intent from before the node restarted. New requests use a
+            later time.
+        request_count: the number of vote requests from before the restart, which count toward the request limit and the
+            backoff.
+        together: whether the step must write all of its outputs together.
+        expects_evidence: whether a hardware device is about to provide attestation evidence. If so, the first vote
+            request waits for the evidence for a limited time.
+        expects_vouchers: whether vouchers are about to be collected. If so, the first vote request waits for them in
+            the same way.
     """
 
     intent: SignedRecord
@@ -189,7 +190,7 @@ class IntentWithdrawn:
 class PermitNarrowed:
     """An event that narrows a permit because another coalition permits less of the same step.
 
-    No new vote is needed, because the votes for a permit also support any narrower claims.
+    No new vote is needed, because the votes for a permit also support any narrower permit.
     """
 
     intent: bytes
@@ -254,9 +255,9 @@ class Requester:
 
     Args:
         identity: the node's signing identity.
-        started: when this process started, in whole seconds. Every request time `t` is later than this by more than the
-            margin by which `t` may be ahead of the clock, so no request can contradict a request that was lost in a
-            crash.
+        started: when this process started, in whole seconds. Vote requests are timestamped later than this time plus a
+            safety margin. They therefore can't reuse, and contradict, the timestamp of a request that was lost in a
+            crash, even if that timestamp was slightly ahead of the clock.
         load: a function that loads one of this node's finished intents that isn't in memory. Without it, all intents
             stay in memory.
     """
@@ -348,8 +349,8 @@ class Requester:
     def _handle_new_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
         """Store a new intent and send or schedule its first vote request, or report the status of a known intent.
 
-        The request waits up to `EVIDENCE_WAIT_S` for expected evidence or vouchers. If a record is rejected, its error
-        is raised.
+        If attestation evidence or vouchers are expected, the request waits up to `EVIDENCE_WAIT_S` seconds for them. If
+        the intent or a record submitted with it fails verification, the error is raised.
         """
         admission = self._record_set.admit((*event.offered, event.intent))
         if admission.rejected:
@@ -456,10 +457,10 @@ class Requester:
         return self._active.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
-        """Count a member's first valid vote on an open request, and decide the intent if possible.
+        """Count a member's first valid vote on an open vote request, and decide the intent if possible.
 
-        A vote that verifies but can't be counted is treated as an abstention. The intent is settled if the votes so far
-        decide it, or if all members have responded.
+        A vote that is authentic but isn't valid for this request is treated as an abstention. Voting ends when the
+        votes so far decide the intent, or when all members have responded.
         """
         tracked = self._find_intent_for_request(event.ask)
         if tracked is None or tracked.status != "asking" or tracked.ask is None:
@@ -512,13 +513,13 @@ class Requester:
         """Decide an intent once no better result is possible, all members have responded, or the votes time out.
 
         A refusal by a quorum is final immediately. Without a quorum for a permit or a refusal, the intent is left
-        waiting. If its outputs must be written together, a partial permit is accepted only if its votes refuse an
-        omitted output.
+        waiting. If the step must write all of its outputs together, a permit for only some of them is accepted only
+        when a voter refused one of the others.
 
         Args:
-            timed_out: whether the wait for votes is over. Only a `TimePassed` event sets this, because this node's own
-                evaluation may have outlasted the timeout, and the responses that arrived in the meantime come before
-                that event.
+            timed_out: whether the wait for votes is over. This comes from a `TimePassed` event rather than from the
+                clock. That way, votes that arrived while this node was busy with its own evaluation are counted before
+                the timeout.
         """
         if tracked.ask is None:
             return ()
@@ -555,11 +556,13 @@ class Requester:
         *,
         is_final: bool,
     ) -> tuple[Effect, ...]:
-        """Sign the permit, or wait briefly if a pending member could replace a suspect vote or widen the permit.
+        """Sign the permit, or wait briefly for members that haven't voted if their votes could improve it.
 
-        A vote is suspect if it differs from a group of identical votes that must include an honest member. After the
-        timeout or once all members have responded (`is_final`), only a suspect vote delays the permit, and the members
-        that haven't responded get `REPLACEMENT_VOTES_WAIT_S` to vote.
+        Their votes could widen the permit or replace a suspect vote. A vote is suspect if it differs from a group of
+        identical votes that is large enough to include an honest member.
+
+        `is_final` is true once the wait has timed out or all members have responded. From then on, only a suspect vote
+        delays the permit, and the missing members get `REPLACEMENT_VOTES_WAIT_S` seconds to vote.
         """
         vote_request, epoch, votes = (
             tracked.require_last_vote_request(),
@@ -646,11 +649,14 @@ class Requester:
     def _defer(
         self, now: float, tracked: TrackedIntent, undecided: UndecidedTally, quorum: int
     ) -> tuple[Effect, ...]:
-        """Set an undecided intent to `held` if fewer than a quorum voted, or else to `deferred`, and plan any retry.
+        """Mark an undecided intent as waiting, and schedule another vote request if that could help.
 
-        The intent expires instead if it has used its last vote request. If a vote is missing or this organization's own
-        vote refuses, the request is retried with exponential backoff. Up to `FAST_RETRIES_MAX` retries happen sooner,
-        for a member that is starting, is in a different or changing epoch, or was just sent missing records.
+        The status becomes `held` if fewer than a quorum voted, and otherwise `deferred`. If the intent has reached its
+        limit of vote requests, it expires instead.
+
+        The request is retried with exponential backoff if a member didn't vote, or if this organization voted to
+        refuse. Up to `FAST_RETRIES_MAX` retries happen sooner if a member is likely to vote shortly. That is the case
+        if the member is starting, is in a different or changing epoch, or was just sent the records that it lacked.
         """
         tracked.causes, tracked.needs = undecided.causes, undecided.needs
         if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX:
@@ -751,9 +757,9 @@ class Requester:
         return ()
 
     def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
-        """Count a reconnection for each member that didn't vote and is reachable again, and return whether any was.
+        """Count one reconnection for each member that didn't vote on an intent and is now reachable again.
 
-        At most `RECONNECT_RETRIES_MAX` reconnections are counted per member.
+        Return whether any reconnection was counted. At most `RECONNECT_RETRIES_MAX` are counted per member.
         """
         pending_voters = (set(self._record_set.epoch.members) - set(tracked.votes)) & reachable
         counted = {
@@ -768,12 +774,13 @@ class Requester:
     def _has_evaluation_changed(self, now: float, tracked: TrackedIntent) -> bool:
         """Check whether new records change this organization's own evaluation of a waiting intent.
 
-        Other members apply the same function to the same records. Records that change nothing don't trigger a vote
-        request, because the number of requests is limited. If no comparison is possible, new records count as a change.
-        They are marked as considered, so each is treated as new only once.
+        An intent may send only a limited number of vote requests, so this check avoids sending one that would have the
+        same result. The local evaluation predicts the other members' votes, because they evaluate the same records in
+        the same way.
 
-        Only the outcome, extent, obligations, needs, and required owners (`live`) are compared. Different causes or
-        weights alone aren't a change.
+        The comparison covers the outcome, permitted partitions and columns, obligations, unmet requirements, and the
+        owners who must vote. Different causes or weights (support scores) alone aren't a change. If no comparison is
+        possible, new records count as a change. Each record is treated as new only once.
         """
         request_records = gather_supporting_records(
             tracked.intent, self._record_set, int(now), tracked.offered
@@ -809,10 +816,11 @@ class Requester:
     def _collect_relevant_record_ids(
         self, tracked: TrackedIntent, gathered: VoteRequestRecords
     ) -> frozenset[bytes]:
-        """Return the IDs of the records that a vote request can rely on, and of the adverse records against them.
+        """Return the IDs of the records that can support a vote request, and of any records that count against them.
 
-        Adverse records are included so that people aren't asked to approve an intent that would be refused. This method
-        also updates `TrackedIntent.watched` on `tracked`.
+        The latter, such as revocations, are included so that people aren't asked to approve an intent that would be
+        refused. This method also updates `tracked.watched`, which determines which new records cause the intent to be
+        reconsidered.
         """
         request_records = gathered.to_dict()
         adverse, links = find_adverse_records({tracked.intent.id, *request_records}, self._record_set)

@@ -1,8 +1,8 @@
 """Finds the withheld columns, obligations, and refusals that newer rules would add to an existing version.
 
-An existing version doesn't change when the coalition's policies or its owners' rules become stricter. Its writer has to
-materialize it again, and until then nobody reads a newly withheld column. Everyone who has the version's lineage finds
-the same columns.
+An existing version doesn't change when the coalition's policies or an owner's rules become stricter. The writer has to
+materialize the asset again. Until then, nobody may read a column that the new rules withhold. Everyone who has the
+version's lineage computes the same set of such columns.
 
 Spec: docs/spec/policy.md section 8.1.
 """
@@ -49,13 +49,13 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def find_newly_withheld_columns(
     record_set: RecordSet, governance: Governance, materialization: VersionRecord
 ) -> tuple[str, ...]:
-    """Return the columns of a version that `governance` withholds but that its original policies didn't.
+    """Return the columns of an existing version that newer policies withhold but its original policies didn't.
 
-    The rules see the step that wrote the version, its purpose, and its governance state. Approvals, reviews, a ticket,
-    and fresh evidence are assumed, because whoever materializes the version again can provide them.
+    `governance` contains the newer policies, which may be a draft. Their rules are evaluated on the step that wrote the
+    version, the step's purpose, and the version's recorded owners and classes. Approvals, reviews, a launch ticket, and
+    fresh attestation evidence are assumed, because whoever materializes the asset again can provide them.
 
-    `governance` may come from a draft. The columns are in the version's order, and there are none if the policies are
-    unchanged.
+    The columns are in the version's order. There are none if the policies are unchanged.
     """
     permit = record_set.get(materialization.body.permit, Permit)
     intent = record_set.get(materialization.body.intent, Intent)
@@ -103,11 +103,16 @@ def find_added_restrictions(
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
 ) -> AddedRestrictions:
-    """Return the restrictions that current policies and owners' rules add to those behind a version's permit.
+    """Return the restrictions that current policies and owners' rules would add to an existing version.
 
-    The rules are evaluated as in `find_newly_withheld_columns`. Only additions count: a new refusal, columns that are
-    newly withheld or no longer listed, and obligations that no earlier obligation satisfies. A larger threshold
-    satisfies a smaller one, a fixed value satisfies any replacement of its column, and periods are ignored.
+    The rules are evaluated as in `find_newly_withheld_columns`. The result covers the following:
+
+    - A refusal that didn't apply before.
+    - Columns that are newly withheld, or that the policy no longer lists.
+    - Obligations that no earlier obligation already satisfies.
+
+    When obligations are compared, a larger threshold satisfies a smaller one. Replacing a column with a fixed value
+    satisfies any other masking of that column. The grace periods of filter lists are ignored.
     """
     epoch = record_set.epochs[permit.body.epoch]
     is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.policies}
@@ -168,10 +173,10 @@ def would_withhold(
 def _find_unlisted_columns(
     governance: Governance, earlier: Governance | None, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
-    """Return the version's columns that the current policy's column list omits.
+    """Return the columns of an existing version that the current policy no longer lists for its asset.
 
-    The policy's list serves as the declared columns if the step declares none. If the step did declare columns, only
-    those on the earlier policy's list are returned.
+    If the step declared no columns, the policy's list stands in for its declaration, so every unlisted column is
+    returned. If the step declared its own columns, a column is returned only if the earlier policy listed it.
     """
 
     def get_listed_keys(source_governance: Governance) -> set[bytes]:
@@ -203,9 +208,10 @@ def _has_refusal(outcomes: Iterable[Outcome]) -> bool:
 
 
 def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
-    """Yield an outcome's obligations without their periods, splitting each value replacement by column.
+    """Yield an outcome's obligations in a normalized form, so that they can be compared.
 
-    A replacement, such as masking, is yielded once for each of its columns that `version` has.
+    The grace periods of filter lists are removed. An obligation that replaces values, such as a mask, is yielded once
+    for each affected column that `version` has.
     """
     present = {unescape_column_name(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
@@ -328,7 +334,7 @@ def _build_policy_request(
     intent: VerifiedRecord[Intent],
     state: GovernanceState,
 ) -> PolicyRequest:
-    """Build the Cedar evaluation request for an existing version, using the classification in `bundle`."""
+    """Build the Cedar evaluation request for an existing version, using the classes that one policy assigns."""
     asset, columns, purpose = version.body.asset, version.body.content.columns, state.purpose
     links = tuple(get_credential_chain(intent.body.credential, record_set))
     labels = get_column_labels(governance, state.column_classes, columns, asset)

@@ -36,7 +36,11 @@ class TicketRunIndex:
         self._runs: OrderedDict[MemberTicket, dict[str, bytes]] = OrderedDict()
 
     def add(self, record: AnyRecord) -> MemberTicket | None:
-        """Index an intent, and return its member and ticket if it is the first intent of an indexed run, or `None`."""
+        """Record which run used an intent's launch ticket.
+
+        Return the member and ticket if this is the intent that represents its run in the index. Return `None` for a
+        run's later intents, and for runs beyond the index's limit per ticket.
+        """
         ticket = get_ticket_id(record)
         if ticket is None or not has_body_type(record, Intent):
             return None

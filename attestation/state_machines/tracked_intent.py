@@ -58,17 +58,20 @@ affected.
 
 @dataclass(slots=True)
 class TrackedIntent:
-    """The requester's state for one intent, from its submission to its decision.
+    """The requesting node's state for one intent, from its submission to its decision.
 
     Attributes:
-        considered: the IDs of the records that were relied on, and of the adverse records against them.
-        watched: other things that new records may refer to and that affect the intent, as in `VoteRequestRecords`.
+        considered: the IDs of the records that vote requests have relied on, and of any revocations or similar records
+            against them.
+        watched: additional IDs and names, such as missing records and the inputs' owners. A new record that refers to
+            one of them may affect the intent.
         together: whether the outputs must be written together. If so, a permit isn't used while some outputs are still
             waiting.
         awaits_vouchers: whether the first vote request is waiting for vouchers and nothing else.
-        waits_until: the deadline for votes, which is extended when more lineage is sent.
-        resent: for each member, the IDs of the missing records that were sent with the same request.
-        newly_reachable: the members that became reachable since the last request, or `None` if no updates have arrived.
+        waits_until: the deadline for votes. It is extended when a voter is sent lineage records that it lacked.
+        resent: for each member, the IDs of the records that it lacked and was sent for the current vote request.
+        newly_reachable: the members that became reachable since the last vote request, or `None` if no new records or
+            connections have been reported since then.
     """
 
     intent: VerifiedRecord[Intent]
@@ -128,7 +131,10 @@ class TrackedIntent:
         return max(self.intent.header.at, last_t, self.after) > now + VOTE_REQUEST_PAST_S
 
     def is_from_earlier_epoch(self, epoch: bytes) -> bool:
-        """Check whether the last vote request was sent under an epoch before `epoch`, so its needs may be obsolete."""
+        """Check whether the last vote request was sent under an epoch before `epoch`.
+
+        If so, the requirements that its votes reported, such as approvals, may be obsolete.
+        """
         return self.ask is not None and all(scope.epoch != epoch for scope in self.ask.body.epochs)
 
     def list_signed_votes(self) -> tuple[SignedRecord, ...]:
@@ -154,13 +160,16 @@ class TrackedIntent:
 
 
 class NewRecordIndex:
-    """The IDs and subjects of the records that arrived since the waiting intents were last reconsidered.
+    """A summary of the records that arrived since the waiting intents were last reconsidered.
 
-    Hundreds of intents may be waiting, and gathering the records for one intent takes longer than admitting a record.
-    The requester therefore gathers records again only for the intents that may be affected.
+    It contains their IDs and what they refer to. Hundreds of intents may be waiting, and collecting the supporting
+    records for each one is slow, so the node uses this summary to reconsider only the intents that may be affected.
 
-    A record can affect an intent in three ways: the intent was missing it, it is about a record that the intent relies
-    on, or it refers to the intent's owners, code, or assets.
+    A new record can affect an intent in three ways:
+
+    - The intent was missing that record.
+    - The record is about another record that the intent relies on.
+    - The record refers to the intent's owners, code, or assets.
     """
 
     def __init__(self) -> None:

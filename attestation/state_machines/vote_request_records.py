@@ -1,11 +1,11 @@
-"""Selects the approvals, reviews, and other records that a vote request lists and sends, and sets its timeout.
+"""Selects the approvals, reviews, and other records to include in a vote request, and sets the request's timeout.
 
-The module gathers every known favorable record that may help the intent. A vote request may list more records than it
-needs, because the evaluation uses only those that apply.
+The module gathers every known record that may help the intent. Listing more records than necessary is harmless, because
+the evaluation uses only those that apply.
 
-The number of listed records is limited, so the most important records come first, and each member gets a share of the
-remainder. The lineage of the inputs isn't limited, because a vote request can state that it depends on the lineage
-without listing its records.
+A request can list only a limited number of records. The most important ones therefore come first, and the remaining
+space is divided among the members that signed the rest. The lineage of the inputs doesn't count toward the limit,
+because a request can depend on the lineage without listing its records.
 """
 
 from __future__ import annotations
@@ -78,9 +78,10 @@ class VoteRequestRecords:
     Attributes:
         listed: the records that the request lists explicitly, by ID, up to `DEPENDENCY_RECORDS_MAX`.
         lineage: the lineage of the intent's inputs, by ID. Empty if the request lists these records explicitly.
-        watched: other things that newly arriving records may refer to: the intent, missing records, the owners of
-            inputs, code, the kind of evidence, and recognized coalitions.
-        epochs: the epochs of the recognized coalitions that the vouchers depend on, by ID.
+        watched: IDs and names to watch for, because a new record that refers to one may affect the intent. They
+            identify the intent, its missing records, its inputs' owners, its code, its kind of attestation evidence,
+            and the coalitions whose vouchers it needs.
+        epochs: the epochs of other coalitions that are needed to verify the vouchers, by ID.
     """
 
     listed: dict[bytes, AnyRecord]
@@ -103,10 +104,17 @@ def gather_supporting_records(
 ) -> VoteRequestRecords:
     """Select the records that support a vote request for `intent` at time `t`, in whole seconds.
 
-    At most `DEPENDENCY_RECORDS_MAX` records are listed, in this order: credentials, `offered` records, the owners'
-    newest rules, vouchers, and then approvals and other support, shared fairly among members. The lineage is listed,
-    ahead of the owners' rules, only if it has a gap or under the first protocol edition. Adverse records are omitted,
-    as are credentials that were set aside by a restore from backup.
+    At most `DEPENDENCY_RECORDS_MAX` records are listed, in this order:
+
+    1. The requester's credentials.
+    2. The `offered` records.
+    3. The lineage of the inputs, but only if it has a gap or the coalition uses the first protocol version.
+    4. The owners' newest rules.
+    5. Vouchers.
+    6. Approvals and other support, with the space shared fairly among members.
+
+    Revocations, failure reports, and the like are omitted. So are credentials that are distrusted because the node was
+    restored from a backup.
 
     Args:
         offered: the records that came with the intent, such as a launch ticket or attestation evidence.
@@ -176,11 +184,15 @@ def _list_candidate_records(
     record_set: RecordSet,
     t: int,
 ) -> list[AnyRecord]:
-    """Return the records that may help the intent, such as approvals, reviews, and transitions, most useful first.
+    """Return the records that may help an intent, such as approvals, reviews, and transitions, most useful first.
 
-    A release or a statement about code is omitted if an adverse or conflicting record counts against it or against its
-    signer's authority. From the third protocol edition on, the same applies to reference values and endorsements.
-    Revoked reports on inputs are also omitted.
+    Some kinds of record are omitted if they, or their signer's credentials, are affected by a revocation, a conflicting
+    record, or the like:
+
+    - Owners' waivers of consent, code reviews, and authorship statements.
+    - Reference values and hardware vendors' files, from version 3 of the evaluation rules on.
+
+    Revoked check results for the inputs are also omitted.
     """
     observations = filter_by_body_type(Observation, record_set.list_by_subject(intent.id))
     # Declined approvals are informational, and aren't evidence.
@@ -214,9 +226,12 @@ def _list_candidate_records(
 def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSet, t: int) -> list[AnyRecord]:
     """Return the unexpired authorship statements and reviews about an intent's code.
 
-    Authorship statements come first, because they limit who can review. A statement is omitted if its signer's
-    longer-lasting statements say the same about all the outputs that it covers, if a restore from backup has set it
-    aside, or if an adverse or conflicting record counts against it or its signer's credentials.
+    Authorship statements come first, because they limit who can review. A statement or review is omitted in any of
+    these cases:
+
+    - It is redundant, because the same signer has said the same about the same outputs in records that expire later.
+    - It is distrusted because the node was restored from a backup.
+    - It, or its signer's credential, is affected by a revocation, a conflicting record, or the like.
     """
     covered: dict[bytes, set[str]] = {}
     statements_by_id: dict[bytes, VerifiedRecord[Observation]] = {}
@@ -246,11 +261,12 @@ def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSe
 def _limit_to_adverse_budget(
     records: Iterable[AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
-    """Filter out the favorable records that would force votes to list too many adverse records.
+    """Drop supporting records that would bring too many revocations and similar records into a vote.
 
-    All favorable records together may add at most `ADVERSE_RECORD_BUDGET` adverse records. Otherwise, a member could
-    support an intent and then revoke its records, causing the request to be refused for having too many adverse
-    records. At most `DEPENDENCY_RECORDS_MAX` records are considered per member.
+    A vote must list the revocations that apply to the records in its request, and the request is refused if there are
+    too many. A member could exploit that by supporting an intent and then revoking its own records. The selected
+    records may therefore bring in at most `ADVERSE_RECORD_BUDGET` such records in total. At most
+    `DEPENDENCY_RECORDS_MAX` supporting records are considered per member.
     """
     budget = ADVERSE_RECORD_BUDGET
     count_by_member: Counter[str] = Counter()
@@ -267,7 +283,10 @@ def _limit_to_adverse_budget(
 
 
 def _count_adverse_records(record: AnyRecord, intent: AnyRecord, record_set: RecordSet, t: int) -> int:
-    """Return how many adverse records a vote would have to list because of `record` and its signer's credentials."""
+    """Count the revocations, conflicting records, and the like that affect `record` or its signer's credentials.
+
+    A vote would have to list all of them if its vote request included `record`.
+    """
     links = get_credential_chain(record.authority, record_set)
     rivals = sum(len(record_set.state.find_conflicting_records(link)) for link in (record, *links))
     authority = record_set.get(record.authority)
@@ -289,9 +308,10 @@ def _count_adverse_records(record: AnyRecord, intent: AnyRecord, record_set: Rec
 def _order_by_fair_share(
     records: Iterable[AnyRecord], chosen_count: int, record_set: RecordSet
 ) -> list[AnyRecord]:
-    """Return `records` with their credential chains, ordered so that each member's fair share comes first.
+    """Order `records`, with their credential chains, so that members share the space in a vote request fairly.
 
-    This prevents a member that publishes many records from crowding other members' records out of the vote request.
+    Each member gets an equal quota, and records beyond a member's quota go last. A member that publishes many records
+    therefore can't crowd out the records of others.
     """
     share = max(1, (DEPENDENCY_RECORDS_MAX - chosen_count) // max(1, len(record_set.epoch.members)))
     used: dict[str, int] = {}
@@ -375,9 +395,10 @@ def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[Verif
 
 
 def _list_favorable_reports(input_ids: Iterable[bytes], record_set: RecordSet) -> list[AnyRecord]:
-    """Return the favorable observations and verifications of the inputs, excluding any that were revoked.
+    """Return the passed checks and other favorable reports about an intent's inputs, except revoked ones.
 
-    A revoked record would use up one of the limited entries that each vote has for adverse records.
+    Including a revoked report would force each vote to list its revocation, and a vote can list only a limited number
+    of those.
     """
     reports: list[AnyRecord] = [
         record

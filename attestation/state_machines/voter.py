@@ -1,19 +1,21 @@
 """Responds to a vote request with this organization's vote, or abstains if it can't vote safely.
 
-The voter abstains if the clocks differ, the epoch differs, records are missing, or the node is still starting.
+The voter abstains if its clock or epoch differs from the requester's, if records are missing, or if the node is still
+starting. An abstention supports nothing.
 
-This state machine does no I/O: `handle(now, event) -> effects`. It has no timers and tracks no deferred intents,
-because only the requester starts a new voting round (a new time `t`). The effect that stores a vote comes before the
-effect that sends it, and a repeated request for the same intent and `t` gets the same bytes.
+This state machine does no I/O: `handle(now, event)` returns the actions (effects) for the caller to perform. A voting
+round is identified by the intent and the request's timestamp `t`. Only the requester starts a new round, so the voter
+has no timers and tracks no deferred intents. A vote is stored before it is sent, and a repeated request for the same
+round gets the same bytes.
 
 Invariants:
 
-1. This key casts at most one vote per intent and `t`, ever (docs/spec/decision.md section 4).
-2. It doesn't vote on a `t` outside the window around its own clock, or before its own start plus a margin, so no vote
-   can contradict a vote that was lost in a crash. After starting, the node first syncs the other members' records, so
-   that its first vote accounts for the records that it missed.
-3. It doesn't vote on a request that can't be read, or can't be evaluated without a fault. An abstention supports
-   nothing.
+1. The node's key never casts more than one vote per round (docs/spec/decision.md section 4).
+2. The node votes only if `t` is close to its own clock, and later than its start time plus a margin. A new vote
+   therefore can't contradict one that was lost in a crash.
+3. After starting, the node syncs the other members' records before it votes, so that it accounts for the records that
+   it missed.
+4. The node doesn't vote on a request that it can't read or evaluate.
 """
 
 from __future__ import annotations
@@ -179,12 +181,15 @@ class Voter:
         return (*effects, *self._vote_or_decline(now, vote_request))
 
     def _vote_or_decline(self, now: int, vote_request: VerifiedRecord[VoteRequest]) -> tuple[Effect, ...]:
-        """Respond to a vote request, voting at most once per intent and time `t`.
+        """Respond to a vote request, voting at most once per intent and request timestamp.
 
-        A repeated request gets the same vote, and a different request with the same intent and time is declined. The
-        node also declines if `t` is far from its clock, if the request is for another member's intent, or if it can't
-        evaluate the request. It declines just after starting too, because it may have lost a vote or missed a
-        revocation.
+        A repeated request gets the same vote. The node declines to vote in any of these cases:
+
+        - It has already voted on a different request with the same intent and timestamp.
+        - The timestamp is far from the node's clock.
+        - The request's sender isn't the member that created the intent.
+        - The node can't evaluate the request.
+        - The node has just started, and so may have lost a vote or missed a revocation.
         """
         body = vote_request.body
         is_timely = now - VOTE_REQUEST_PAST_S <= body.t <= now + VOTE_REQUEST_AHEAD_S
@@ -256,9 +261,10 @@ class Voter:
     def _build_context_or_decline(
         self, vote_request: VerifiedRecord[VoteRequest]
     ) -> EvaluationContext | SendDecline:
-        """Build the evaluation context from the records that a vote request lists and the adverse records against them.
+        """Build the context for evaluating a vote request, or return a response that declines to vote.
 
-        Return a decline instead if a record is missing or unreadable, the request is for another epoch, or the epoch is
+        The context contains the records that the request lists, and any revocations or similar records against them.
+        The node declines if a record is missing or unreadable, if the request is for another epoch, or if the epoch is
         changing.
         """
         governance = self._record_set.get_governance()

@@ -21,7 +21,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def collect_required_voucher_keys(
     record_set: RecordSet, intent: VerifiedRecord[Intent], t: int
 ) -> set[VoucherKey]:
-    """Return the voucher keys for an intent's cross-coalition inputs, and for those that its inputs derive from."""
+    """Return the lookup keys of the vouchers that an intent needs for data from other coalitions.
+
+    This covers both the intent's direct inputs and the data that those inputs were derived from.
+    """
     governance = record_set.get_governance()
     if governance is None or not governance.get_active_recognitions(t):
         return set()
@@ -29,11 +32,14 @@ def collect_required_voucher_keys(
 
 
 def iter_valid_vouchers(record_set: RecordSet, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
-    """Yield the vouchers of `carrier` that are valid at time `t`, latest expiry first.
+    """Yield the vouchers that the member `carrier` published and that are valid at `t`, latest expiry first.
 
-    A voucher is valid if it specifies this coalition and carrier, hasn't expired, and isn't disqualified by an adverse
-    record. It must be signed by a quorum of a coalition that is recognized at `t` and whose epochs include the
-    recognized epoch.
+    A voucher is valid if all of the following are true:
+
+    - It was issued for this coalition and this carrier.
+    - It hasn't expired, and hasn't been disqualified, for example by a revocation.
+    - It is signed by a quorum of a coalition that this coalition's policy recognizes at `t`.
+    - The policy identifies that coalition by an epoch, and the voucher's chain of epochs includes that epoch.
     """
     governance = record_set.get_governance()
     unexpired_ids = [i for expiry, _, i in reversed(record_set.vouchers.get(carrier, ())) if t < expiry]

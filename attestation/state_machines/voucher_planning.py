@@ -77,12 +77,12 @@ class CrossingCheck:
 
 @dataclass(slots=True)
 class PendingVoucher:
-    """A voucher statement for which a carrier is collecting a quorum of signatures.
+    """A voucher for which a carrier is still collecting a quorum of signatures.
 
     Attributes:
         signatures: the signatures collected so far, by member.
-        declined: the reason code of each member that declined. The code is empty for a member that is available but
-            hasn't been sent the request.
+        declined: the reason code of each member that declined to sign. An empty code marks a member that is available
+            but hasn't been asked yet.
     """
 
     record_set: RecordSet
@@ -98,11 +98,13 @@ class PendingVoucher:
         return len(self.signatures) >= self.epoch.quorum
 
     def handle_response(self, member: str, response: PeerResponse) -> VoucherRequestFrame | None:
-        """Record a member's response to a signature request, and return a follow-up request if it needs more records.
+        """Record a member's response to a request to sign this voucher.
 
-        A signature is accepted if it is that member's signature on this statement, and the quorum isn't yet complete.
-        Any other response is recorded as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX`
-        follow-up requests.
+        The member's valid signature is accepted unless the voucher already has a quorum. Any other response is recorded
+        as a decline.
+
+        If the member declined because it lacks records, return a follow-up request that contains them. No record is
+        sent twice, and a member gets at most `RESENDS_MAX` follow-up requests.
         """
         if isinstance(response, RecordsFrame) and len(response.records) == len(
             VoucherSignature.__struct_fields__
@@ -156,7 +158,7 @@ class PendingVoucher:
 def _is_signature_decodable(signature: VoucherSignature) -> bool:
     """Check whether the destination coalition's members can decode a member's voucher signature.
 
-    A padded signature would make the whole voucher unreadable.
+    A single oversized signature would make the whole voucher unreadable.
     """
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(signature), type=VoucherSignature)
@@ -178,11 +180,14 @@ class VoucherPlanner:
     identity: SigningIdentity
 
     def check_crossings(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
-        """Check cross-coalition inputs as the other members will, and return the results by voucher entry.
+        """Check whether data can get a voucher, running the same checks as the members that will be asked to sign.
 
-        Each result has the objection, if any, and the onward destinations that the destination coalition's members want
-        and that all owners except the carrier agree to. The result is empty until the source coalition's policies have
-        arrived.
+        Return one result for each item of data in `crossings`, keyed by the digest under which a voucher would list the
+        item. A result contains the objection, if any, and the further coalitions to which the data may be forwarded.
+        Such a coalition is included if a member of the destination coalition wants to forward data there, and all
+        owners other than the carrier agree.
+
+        Nothing is returned until the source coalition's policies have arrived.
         """
         governance, to = self.lower.get_governance(), self.upper.epoch.coalition
         if governance is None:
@@ -207,9 +212,10 @@ class VoucherPlanner:
         return checks
 
     def _list_onward_destinations(self, now: int) -> set[Destination]:
-        """Return the onward destinations to which the destination coalition's members have agreed to transfer data.
+        """Return the further coalitions to which members of the destination coalition have agreed to forward data.
 
-        Only these are checked, so those members learn of no other destination that the source coalition's owners allow.
+        A voucher lists only coalitions from this set. It therefore doesn't reveal any other transfers that the source
+        coalition's owners allow.
         """
         by_member: dict[str, list[Destination]] = {}
         for transition in sorted(
@@ -228,12 +234,14 @@ class VoucherPlanner:
         now: int,
         doubtful_vouchers: Container[bytes] = (),
     ) -> list[SignedRecord]:
-        """Sign revocations for this member's vouchers that cover a rejected input or an unapproved onward destination.
+        """Sign revocations for this member's vouchers that are no longer justified, without publishing them.
 
-        Only currently valid vouchers are revoked. The revocations are returned without being published.
+        A currently valid voucher is revoked if some of its data failed the latest check, or if it allows forwarding to
+        a coalition that the owners don't agree to.
 
         Args:
-            doubtful_vouchers: vouchers that are also revoked if one of their entries wasn't checked.
+            doubtful_vouchers: the IDs of vouchers that must also be revoked if some of their data wasn't checked at
+                all.
         """
         body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
         for voucher in iter_valid_vouchers(self.upper, self.identity.member, now):

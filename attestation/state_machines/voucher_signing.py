@@ -1,7 +1,7 @@
-"""Checks and signs a voucher statement on behalf of a member of the recognized (source) coalition.
+"""Checks and signs a voucher on behalf of a member of the coalition that the data comes from.
 
-The carrier runs the same checks before it requests signatures, so it knows why a voucher can't be obtained. This module
-does no I/O.
+The carrier runs the same checks before it requests signatures, so that it can explain why a voucher can't be obtained.
+This module does no I/O.
 
 Spec: docs/spec/recognition.md section 2.
 """
@@ -55,7 +55,10 @@ The second is the input's voucher, the reason why the voucher is missing, or `No
 def build_vouched_state(
     record_set: RecordSet, governance: Governance, verified_input: VerifiedInput
 ) -> GovernanceState:
-    """Return a version's governance state as a voucher describes it, without authority classes or asset names."""
+    """Return a version's governance state (tier, owners, classes, and restrictions) as a voucher describes it.
+
+    The result omits the requester's authority classes, and the names of the assets that column classes came from.
+    """
     dependency_records, _ = collect_lineage((verified_input.actuation.id,), record_set.get)
     keys_by_label: dict[tuple[str, str], set[bytes]] = {}
     for (name, _), keys in collect_input_column_classes(
@@ -85,12 +88,16 @@ class VoucherChecker:
         self._valid_vouchers: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
     def find_objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
-        """Return the reason not to vouch for transferring data to the coalition `to`, or `None` if there is none.
+        """Return the reason not to vouch for transferring some versions to the coalition `to`, or `None` if none.
 
-        The versions must have valid records, match the stated governance state, and have no reported problem or taint
-        on them or their direct inputs. All owners must also consent. The carrier consents by making the request, and a
-        member through a valid `cross` transition. A placeholder for another coalition's owners consents if all of its
-        vouchers list the destination as an onward destination.
+        The versions must have valid records, and must have the owners, classes, and restrictions that the carrier
+        states. Neither they nor their direct inputs may be tainted or have a reported problem. In addition, every owner
+        must consent:
+
+        - The carrier consents by requesting the voucher.
+        - Another member consents with a valid transition of the type `cross`.
+        - Owners in an upstream coalition consent if every voucher for their data allows forwarding it to the
+          destination.
         """
         record_set, governance = self._record_set, self._governance
         dependency_records, missing_ids = collect_lineage(crossing.versions, record_set.get)
@@ -118,9 +125,9 @@ class VoucherChecker:
         return None
 
     def find_missing_voucher(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
-        """Return a deferral if `owner` is a placeholder for another coalition's owners and a voucher for it is missing.
+        """Return a deferral if the consent of another coalition's owners is unknown for lack of a voucher.
 
-        Without that voucher, this coalition can't know what those owners consent to.
+        This applies only if `owner` is the placeholder name that stands for that coalition's owners.
         """
         upstream = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
         return next(
@@ -156,11 +163,12 @@ class VoucherChecker:
         return self._consent_cache[owner, to]
 
     def _collect_upstream_vouchers(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
-        """Return the vouchers for the upstream cross-coalition inputs of `versions`, each with its placeholder owner.
+        """Return the vouchers for the data from other coalitions that `versions` are derived from.
 
-        A placeholder owner represents the owners in another coalition. A `Finding` takes the place of a missing
-        voucher, and `None` marks an input that can't have a voucher. The list is empty if an ancestor's record is
-        missing. The vouchers are also added to `self.vouchers`.
+        Each item is a pair. The first element is the placeholder name that stands for the other coalition's owners. The
+        second is the voucher, a `Finding` if the voucher is missing, or `None` if the data can't have a voucher.
+
+        The list is empty if an ancestor's record is missing. The vouchers are also added to `self.vouchers`.
         """
         # The partitions of one step have the same ancestors, so thousands of them need only one search.
         records = ((version, self._record_set.get(version, MaterializationRecord)) for version in versions)
@@ -203,9 +211,10 @@ class VoucherChecker:
     def _list_upstream_crossings(
         self, versions: tuple[bytes, ...]
     ) -> list[tuple[str, str, VoucherKey | None]]:
-        """Return the placeholder owner, output asset, and voucher key of each cross-coalition input in the lineage.
+        """Return the inputs from other coalitions in the lineage of `versions`.
 
-        The result is empty if the record of any ancestor of `versions` is missing.
+        Each item is a tuple of the placeholder name for the other coalition's owners, the asset that the data was
+        imported into, and the lookup key of its voucher. The result is empty if the record of any ancestor is missing.
         """
         upstream_crossings, to_visit, is_complete = (
             list[tuple[str, str, VoucherKey | None]](),
@@ -252,11 +261,15 @@ def _allows_destination(voucher: AcceptedVoucher, destination: Destination) -> b
 def find_reason_to_decline(
     record_set: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
 ) -> DeclineFrame | None:
-    """Return why this member declines to sign a voucher statement, or `None` if its records support the statement.
+    """Return why this member declines to sign a voucher, or `None` if the member's own records support it.
 
-    The statement must be for the current epoch, expire within `VOUCHER_S`, and list exactly `crossings`. Each version
-    must have valid records, be neither invalidated nor tainted, and match the stated governance state. All owners
-    except the carrier must consent to the transfer and to each onward destination.
+    All of the following must be true:
+
+    - The voucher is for the current epoch, and expires within `VOUCHER_S` seconds.
+    - It lists exactly the transfers of data in `crossings`.
+    - Each transferred version has valid records, and is neither invalidated nor tainted.
+    - Each version has the owners, classes, and restrictions that the voucher states.
+    - All owners except the carrier consent to the transfer, and to any further forwarding that the voucher allows.
     """
     governance, epoch = record_set.get_governance(), record_set.epoch
     if governance is None:
@@ -291,9 +304,9 @@ def find_reason_to_decline(
 def sign_voucher_statement(
     identity: SigningIdentity, statement: VoucherStatement, count: int, now: int
 ) -> SignedRecord:
-    """Sign this member's endorsement of a voucher statement that covers `count` versions.
+    """Sign this member's endorsement of a voucher that covers `count` versions.
 
-    The caller must store the returned observation record before responding.
+    The caller must store the returned record before sending it to the carrier.
     """
     parameters: dict[str, Parameter] = {
         "carrier": statement.carrier,

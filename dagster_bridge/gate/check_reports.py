@@ -37,9 +37,12 @@ _REMEDY: Final = (
 class CheckReporter:
     """A reporter that sends one step's asset check results to the node, each for the version that was checked.
 
-    `reads` and `written` map each asset partition to the ID of its materialization record. `output_assets` contains the
-    assets that the step materializes. A result for an output asset applies to the new version, even if the step read
-    another partition of that asset.
+    A result for one of the step's output assets applies to the new version, even if the step also read another
+    partition of that asset.
+
+    Attributes:
+        reads, written: the materialization record ID of each asset partition that the step has read or written.
+        output_assets: the assets that the step materializes.
     """
 
     client: NodeClient
@@ -56,16 +59,18 @@ class CheckReporter:
     def submit_result(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
         """Report an asset check's result to the node, or queue it until the checked version is written.
 
-        A result for an asset that this op materializes applies to the new versions, and is queued until a version is
-        written. A result for any other asset is reported immediately for each version that the step has read or
-        written. If a queued blocking check failed with severity `ERROR`, `require_no_blocking_failure` raises for its
-        asset.
+        If this op materializes the checked asset, the result applies to the new versions, and is queued until one is
+        written. Otherwise, the result is reported immediately for each version of that asset that the step has read or
+        written.
+
+        If a queued result is a blocking check that failed with severity `ERROR`, a later call to
+        `require_no_blocking_failure` raises an error for that asset.
 
         Returns:
             `False` if the result doesn't apply to any version that this op has verified or is writing.
 
         Raises:
-            NodeUnavailable: if the node can't record a failed check. For a passed check, this only logs a warning.
+            NodeUnavailable: if the node can't record a failed check. For a passed check, only a warning is logged.
         """
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)

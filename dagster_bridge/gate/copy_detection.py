@@ -21,10 +21,11 @@ from comity.steps.tables.formats import is_table
 
 
 def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> None:
-    """Reload a graph's inputs in an op that produces its outputs, so that the outputs can be checked for copies.
+    """Reload a graph-backed asset's inputs, so that its outputs can be checked for copies of classified columns.
 
-    Reloading is necessary because the graph's other ops may run in other processes. Only inputs that other ops load are
-    reloaded, and only if an input may have a classified column. A failed load logs a warning.
+    This runs in the op that produces the outputs. The inputs may have been loaded by other ops in other processes, so
+    their values aren't available here. Only those inputs are reloaded, and only if some input may have a classified
+    column. A failed load logs a warning.
     """
     if not dict(step.get_op_outputs(context)):
         return
@@ -50,10 +51,9 @@ def check_output_for_copies(
 ) -> dg.Output[Any]:
     """Search an output for values copied from classified input columns, and return the output to store.
 
-    A new copy of a classified column triggers a second decision, which may narrow the permit or raise `StepError`. Call
-    this function before Dagster logs the output's metadata, which the narrower permit may withhold.
-
-    Nothing is compared unless a loaded input has a classified column.
+    Nothing is compared unless a loaded input has a classified column. If a new copy is found, the node is asked to
+    decide on the step again, which may narrow the permit or raise `StepError`. Call this function before Dagster logs
+    the output's metadata, because the narrower permit may withhold some of that metadata.
 
     Raises:
         WriteRefused: if classified values appear in an unnamed index or a column name, or if withheld values are mixed

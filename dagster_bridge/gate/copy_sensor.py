@@ -1,7 +1,7 @@
 """A Dagster sensor that copies approved versions to partners and deletes outdated copies.
 
-`govern` adds the sensor. The code location has to do this work, because the node never touches data, and no step runs
-when an approval arrives or a period ends.
+`govern` adds the sensor. A sensor is needed because the node never touches data, and no step is running when an
+approval arrives or a copy becomes outdated.
 """
 
 from __future__ import annotations

@@ -63,16 +63,16 @@ def iter_engine_assets(definitions: dg.Definitions, locations: Mapping[str, Data
 def require_enforceable(
     context: StepExecutionContext, get_output_permit: Callable[[dg.AssetKey], OutputUnderPermit | None]
 ) -> None:
-    """Refuse a step before it runs if the permit can't be enforced on an output of the step or its enclosing graph.
+    """Refuse a step before it runs if its permit can't be enforced on one of its outputs.
 
-    The check uses the predicted type of the function's return value. It accepts an unknown type, and a value for an IO
-    manager that this op doesn't have, because both are checked later. An output is skipped if `get_output_permit`
-    returns `None` for it.
+    For an op in a graph, the graph's outputs are checked too. The check uses the predicted type of the function's
+    return value. Two cases are accepted here and checked later: the type is unknown, or the output uses an IO manager
+    that this op doesn't have. An output is skipped if the `get_output_permit` callback returns `None` for it.
 
     Raises:
         WriteRefused: if the permit withholds data that Comity can't remove from a value of that type. Also raised if
-            Comity must inspect the columns, but the value has no rows (`None`, a number, a string, bytes, or a path)
-            and no location is declared.
+            Comity must inspect the columns but has nothing to inspect, because no location is declared and the value is
+            `None`, a number, a string, bytes, or a path.
     """
     for producer in iter_step_producers(context):
         under_permit = get_output_permit(producer.key)

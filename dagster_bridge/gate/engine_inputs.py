@@ -52,7 +52,8 @@ from comity.steps.tables.formats import is_spark_batch_frame, is_table
 class EngineInput:
     """A step's input that may be a table in a database or Spark, and can be verified there.
 
-    `media_types` caches the recorded media type of each partition that may be in a table.
+    `media_types` caches the media type from each partition's materialization record, which shows how the partition was
+    hashed.
     """
 
     lifecycle: StepLifecycle
@@ -77,9 +78,9 @@ class EngineInput:
         return self.is_declared or DBT_ID in get_asset_metadata(self.context, self.key)
 
     def verify(self, partitions: Iterable[str]) -> None:
-        """Verify an input table that the step depends on but doesn't load.
+        """Verify an input table that a step depends on but doesn't load.
 
-        A value that an IO manager stores somewhere else remains unverified.
+        If the asset's data isn't a table, but a value that an IO manager stores elsewhere, nothing is verified.
 
         Raises:
             `StepError`: if the table doesn't match a record or doesn't exist.
@@ -90,10 +91,10 @@ class EngineInput:
             self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
 
     def require_current_view(self, partitions: Iterable[str]) -> None:
-        """Raise `ReadRefused` if the input is a view whose sources have changed since the view was recorded.
+        """Raise `ReadRefused` if the input is a database view whose sources changed after the view was recorded.
 
-        A partition that was verified by its digest is exempt from that check. A view is always refused if this step
-        rematerializes one of its sources.
+        Changed sources are tolerated for a partition whose content was verified against its digest. A view is always
+        refused if this step rematerializes one of the view's sources.
         """
         graph = self.context.job_def.asset_layer.asset_graph
         views, sources = trace_view_sources(graph, self.key)
@@ -138,11 +139,12 @@ class EngineInput:
     def verify_before_load(self, manager: Any, input_context: dg.InputContext) -> bool:
         """Verify an input in its database or Spark before an IO manager loads it.
 
-        Comity hashes the IO manager's table if possible, then its Spark DataFrame, and otherwise the declared table. If
-        none of these exists, the input remains unverified, but the result is still `True`.
+        Comity hashes the first of these that is available: the IO manager's table, the IO manager's Spark DataFrame, or
+        the table that the asset declares. If none is available, the input remains unverified.
 
         Returns:
-            `False` if the input's records describe the loaded value instead of a database or Spark table.
+            `False` if the input's recorded digests are of the loaded value rather than of a database or Spark table.
+                Otherwise `True`, even if the input remains unverified.
 
         Raises:
             `StepError`: if the table doesn't match a record or doesn't exist.
@@ -191,12 +193,12 @@ class EngineInput:
                 )
 
     def load(self, manager: Any, input_context: dg.InputContext) -> object:
-        """Load the input through its IO manager, unless that would return data other than the verified table.
+        """Load an input through its IO manager, unless that would return data other than the verified table.
 
         Raises:
-            ReadRefused: if the declared table has a digest, but the IO manager stores separate data, as Comity's IO
-                managers and the file and in-memory IO managers do. These may load only a non-tabular value returned by
-                a function that wrote its table directly.
+            ReadRefused: if the input's digest is of a declared database table, but the IO manager stores its own
+                separate data. That is true of Comity's IO managers and of the file and in-memory IO managers. As an
+                exception, they may load a non-tabular value that a function returned after writing its table directly.
         """
         media_types = [media_type for media_type in self.media_types.values() if media_type]
         if not media_types or not self.is_declared:
@@ -234,12 +236,14 @@ class EngineInput:
     def _verify_partitions(
         self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]
     ) -> None:
-        """Have the node verify each partition against its record. A partition with no record and no rows is accepted.
+        """Have the node verify each partition of an input table against its record.
+
+        A partition with no record and no rows is accepted.
 
         Raises:
             ReadRefused: if a partition fails verification.
-            InputMissing: if the table is missing and its recorded digest was computed in a database or Spark. Any other
-                missing table remains unverified.
+            InputMissing: if the table is missing, although its recorded digest was computed in a database or Spark. If
+                the digest was computed elsewhere, a missing table is no error, and the input remains unverified.
         """
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (

@@ -171,13 +171,14 @@ class EngineTables:
     ) -> PublishResult:
         """Run a query and write its result to the asset's table, with the permit applied.
 
-        Without a permit, the whole result is written. `note` is passed on to
-        `comity.steps.engines.publishing.publish_query`.
+        Without a permit, the whole result is written. The `note` callback is passed on to
+        `comity.steps.engines.publishing.publish_query`. If the write is refused, the table is left unchanged.
 
         Raises:
-            WriteRefused: if this is a developer's trial run, or the query fails or doesn't fit the table or the permit.
-                Under a permit, also if the query reads an asset that is not an input, or its partitions can't be
-                restricted together. The table is left unchanged.
+            WriteRefused: if a developer is running the project locally with production's connections, if the query
+                fails, or if its result doesn't fit the table or the permit. With a permit, it is also raised if the
+                query reads an asset that is not an input, or if the partitions need restrictions that one query can't
+                apply.
         """
         from comity.steps.engines.publishing import publish_query
 
@@ -270,10 +271,10 @@ class EngineTables:
     def check_table_of_returned_value(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> None:
-        """Check the declared table of an output whose function returned a value and may also have written the table.
+        """Check an asset's declared table after its function returned a value, in case it also wrote to the table.
 
-        A view or a missing table is accepted. Nothing is checked in a trial run, or if the permit allows a result that
-        Comity hasn't inspected.
+        A view or a missing table is accepted. Nothing is checked if the permit doesn't require Comity to inspect the
+        output, or if a developer is running the project locally with production's connections.
 
         Raises:
             WriteRefused: if the table contains more than the permit allows, or can't be read.

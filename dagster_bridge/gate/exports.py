@@ -49,12 +49,14 @@ from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non
 def check_non_tabular_export(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
 ) -> None:
-    """Allow a closed export whose function returned no table, provided that the step read only closed exports.
+    """Check a closed export whose function returned no table, so that Comity can't inspect its data.
 
-    For an asset that is not an export and that nothing reads, report its columns to the node instead.
+    Such an export is allowed only if all of the step's inputs are closed exports too. If the asset isn't a closed
+    export and no other asset reads it, this function only reports the asset's columns to the node.
 
     Raises:
-        WriteRefused: if the export has any other input. The function has already run at this point.
+        WriteRefused: if the export has an input that isn't a closed export. The asset's function has already run at
+            this point.
     """
     under_permit = step.get_output_permit(context, key)
     if under_permit is None:

@@ -1,10 +1,11 @@
 """Converts Comity's errors to Dagster failures, and sets their metadata, traceback, and retry behavior.
 
-The bridge raises the errors in `comity.steps.lifecycle.errors`, like every other user of the step lifecycle. Each
-function that Dagster calls converts them to the failure class of the same name, using `raise_as_dagster_failures`.
+Internally, the Dagster integration raises the same errors as Comity's other integrations
+(`comity.steps.lifecycle.errors`). Each function that Dagster calls uses `raise_as_dagster_failures` to convert such an
+error to the failure class of the same name.
 
-The metadata keys are stable. Programs read `comity/outcome`, `comity/intent`, `comity/causes`, `comity/needs`, and
-`comity/votes`, while people read the description.
+A failure's description is for people. Programs should read these metadata keys, which are stable: `comity/outcome`,
+`comity/intent`, `comity/causes`, `comity/needs`, and `comity/votes`.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class NodeUnavailable(GovernanceFailure):
 
 
 def serialize_reasons(reasons: Sequence[CodedReason]) -> list[dict[str, object]]:
-    """Convert causes, needs, or obligations to JSON-compatible dicts."""
+    """Convert a decision's causes, obligations, or unmet requirements to JSON-compatible dicts."""
     return [msgspec.to_builtins(reason) for reason in reasons]
 
 

@@ -1,15 +1,18 @@
 """Requests each Dagster step's permit once, decides what may run without a permit, and reports failed steps.
 
 Dagster loads a step's inputs before it calls the step's function, so either an input's IO manager or the function may
-be the first to need the permit. Both use the same gate, and the node sees one intent per run and unit of work.
+be the first to need the permit. Both get it from the same `Gate` object, so the node receives only one intent for that
+work in each run.
 
 A step runs in this order:
 
 1. `Gate.get_governed_step` requests a decision from the node, and caches it as a `GovernedStep`.
 2. `ProjectStores.load`, or one of Comity's IO managers, verifies each input that Dagster loads.
-3. `Gate.enter` verifies inputs with a declared location, checks the outputs, and has the node record their start.
+3. `Gate.enter` verifies inputs with a declared location, checks the outputs, and has the node record that work has
+   started.
 4. The function runs. `StepResultInspector` inspects its results before Dagster sees them.
-5. `Gate.inspect_output` compares each output with the inputs. A copy of a classified column may narrow the permit.
+5. `Gate.inspect_output` compares each output with the inputs. If the output contains a copy of a classified column, the
+   permit may be narrowed.
 6. `ProjectStores`, or one of Comity's IO managers, applies the permit and has the node record the version.
 """
 
@@ -191,12 +194,14 @@ class Gate:
 
     @raise_as_dagster_failures()
     def enter(self) -> ResultInspector | None:
-        """Allow the current step's function to run if it is permitted or ungoverned, and return its result inspector.
+        """Check that the current step's function may run, and return the object that will inspect its results.
+
+        The function may run if the step is permitted or ungoverned.
 
         Raises:
-            GovernanceFailure: if `get_governed_step` raises, an input fails verification, or the permit can't be
-                enforced on an output. A developer's trial run is also refused if it may write a database or Spark
-                table, even without a policy.
+            GovernanceFailure: if the step isn't permitted, an input fails verification, or the permit can't be enforced
+                on an output. Even without a policy, it is also raised if a developer's local run could write to a
+                production database or Spark table.
         """
         context = get_current_step()
         if context is None:
@@ -216,7 +221,10 @@ class Gate:
 
     @raise_as_dagster_failures()
     def check_mappings(self, context: StepExecutionContext) -> None:
-        """Refuse an unsafe read of a partner's partitions before Dagster fails on it with an obscure error."""
+        """Refuse a step whose partition mappings could select the wrong partitions of a partner's asset.
+
+        Without this check, Dagster would fail later with an obscure error.
+        """
         try:
             check_step_mappings(context)
         except ConfigError as exc:
@@ -311,15 +319,15 @@ class Gate:
 
     @raise_as_dagster_failures()
     def get_governed_step(self, context: StepExecutionContext) -> GovernedStep | None:
-        """Return the step with the node's decision, which is requested once per attempt and then cached.
+        """Return the current step with the node's decision, which is requested once per attempt and then cached.
 
-        The step has no permit if only its inputs are governed. Returns `None` for an ungoverned step, inside
-        `ungoverned_tests`, and for a pooled query, which requests its own permit.
+        If only the step's inputs are governed, the result has no permit. The result is `None` for an ungoverned step,
+        inside the `ungoverned_tests` context, and for a pooled query, which requests its own permit.
 
         Raises:
             GovernanceFailure: if the step is refused, is still deferred, or can't get a required decision. Also raised
-                if the step could overwrite production data, either under a local node's policy or from a preview
-                without a permit.
+                if a development run could overwrite production data. That applies to a run under a local node's policy,
+                and to a preview run without a permit.
         """
         if is_in_test_mode(context):
             return None
@@ -417,9 +425,11 @@ class Gate:
     def _require_safe_preview_writes(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
         """Raise `StepRefused` if a preview step that has no permit could overwrite production data.
 
-        This applies to a step that materializes an asset or stores a result in production's location. The step may
-        still run with `preview_writes="allow"`, or under a local node's policy, which `check_step_on_local_node`
-        enforces.
+        A step could do so if it materializes an asset, or if it stores a result in production's location. There are two
+        exceptions:
+
+        - The project passes `preview_writes="allow"`.
+        - The step runs under a local node's policy, in which case `check_step_on_local_node` checks it instead.
         """
         options = self.resolve_options(context)
         preview = step.response.apart if step is not None else options.preview
@@ -442,9 +452,10 @@ class Gate:
         )
 
     def _collect_step_facts(self, context: StepExecutionContext) -> StepFacts | None:
-        """Collect the facts for a step's intent.
+        """Collect the information that a step's intent needs, such as its inputs and outputs.
 
-        If the facts are invalid, return `None` when no policy can cover the step, and otherwise raise `StepRefused`.
+        If that information is invalid, raise `StepRefused`. As an exception, return `None` if the step is known to be
+        ungoverned.
         """
         try:
             return collect_step_facts(context, self.options.stores, self.options.uncheckable)
@@ -458,13 +469,12 @@ class Gate:
     def _request_decision(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
         """Request the node's decision on a step and wait for it, or return `None` if the step runs ungoverned.
 
-        A step runs without a decision in two cases:
+        If no decision can be obtained, the step still runs in two cases:
 
-        - The node is unreachable or a setting is invalid, and no policy can cover the step.
-        - The node reports a fault, and all outputs are in audit mode. A request that the node denies is not a fault.
-
-        "No policy can cover the step" requires a readable list of governed assets that either has no enforced output or
-        ancestor of the step, or has all outputs in audit mode. A worker that can't reach its node always fails.
+        - The node is unreachable or a setting is invalid, but the node's list of governed assets shows that no policy
+          is enforced for the step. The list shows this if all outputs are in audit mode, or if no output or upstream
+          asset has an enforced policy. A worker has no local list, so it always fails if it can't reach its node.
+        - The node reports an error other than denying the request, and all outputs are in audit mode.
 
         Raises:
             `StepError`: if the step is refused, is still deferred, or can't get a required decision.
