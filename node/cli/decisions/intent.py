@@ -202,8 +202,8 @@ def _list_asset_typo_warnings(
 ) -> list[str]:
     """Warn about likely typos in a step's asset names, by returning a message for each asset that no policy covers.
 
-    Each message suggests the closest covered asset. Such a typo matters because an uncovered input is left out of the
-    policy evaluation. An uncovered output may still be governed through its inputs.
+    If a covered asset has a similar name, the message suggests it. A typo matters because an uncovered input is left
+    out of the policy evaluation. An uncovered output may still be governed through its inputs.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import load_known_names

@@ -186,7 +186,7 @@ def format_permitted_columns(
 ) -> str:
     """Describe which columns of an output a decision permits.
 
-    If the policy has an allowlist, only the columns in the description can be written.
+    If the policy has an allowlist, only the columns described as permitted can be written.
 
     Args:
         intent: the intent that was decided. If given, the withheld columns are listed too.
@@ -340,8 +340,9 @@ def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> Non
 def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
     """Check whether a cause is the reason for a vote's outcome, rather than an additional restriction.
 
-    For example, a rule that only restricts the output is not the reason for a refusal. The exception is a refusal
-    because no column is left. In that case, the rules that remove columns are the reason.
+    For example, a rule that only restricts the output is not the reason for a refusal, because it would apply even if
+    the step were permitted. The exception is a refusal because no column is left. In that case, the rules that remove
+    columns are the reason.
     """
     is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
     if is_empty and "columns" in cause["parameters"]:

@@ -485,7 +485,7 @@ def list_releases(at: ListOptions) -> None:
 def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> ReleaseResponse:
     """Ask the node whether the latest version of an asset may be copied to the member `to`.
 
-    The node can't tell if another member wrote the asset, or if the asset has no version yet. In those cases, the
+    If another member wrote the asset, or if the asset has no version yet, the node can't answer. In those cases, the
     result is "not allowed", with no causes.
     """
     from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
