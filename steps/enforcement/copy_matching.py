@@ -115,7 +115,7 @@ class InputColumn:
         )
 
     def has_rows_in_any_order(self, rows: Any) -> bool:
-        """Check whether the row hashes in `rows` are this column's rows in a different order, and not by chance.
+        """Check whether the row hashes in `rows` are this column's rows in any order, and not by chance.
 
         A match counts only if the column has several distinct values that occur with varied frequencies.
         """
@@ -437,7 +437,8 @@ class OutputColumn:
     def _is_filtered_copy(self, source: InputColumn) -> bool:
         """Check whether this output column looks like an input column after a filter or a join.
 
-        That is the case if the output's first rows occur in the input column in the same order.
+        That is the case if the output's first rows have an irregular order, and occur close together in the input
+        column in that same order.
         """
         first = np.flatnonzero(self._first_row_indexes < SAMPLE_VALUES)
         in_row_order = self._get_distinct_values(first[self._first_row_indexes[first].argsort()])
@@ -472,7 +473,9 @@ class OutputColumn:
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Check whether the values that this output column shares with an input column are a partial copy.
 
-        Shared contact data, such as an email address, is always a copy if the output consists mostly of other text.
+        The shared values must be distinctive strings. If they include contact data, such as an email address, and the
+        output consists mostly of other text, they are a copy.
+
         Otherwise, values that also occur in the step's other input columns (`others`) are ignored. The remaining shared
         values are a copy in either of these cases:
 

@@ -75,8 +75,8 @@ def drop_columns_from_dicts(
     This is supported only for columns that are disallowed because the policy doesn't list them.
 
     Raises:
-        `UnwritableError`: if the table has another type, if no column would remain, or if the permit has the outcome
-            `restrict` or any obligations.
+        `UnwritableError`: if the table has another type, if no column would remain, or if the permit withholds data or
+            has obligations.
     """
     kind, unlisted = value.__class__, frozenset(disallowed)
     if len(disallowed) < len(names) and not is_withholding_data(permitted):

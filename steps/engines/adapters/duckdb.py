@@ -337,8 +337,9 @@ class DuckDBEngine(Engine):
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """Replace the table's rows that match the SQL condition `where`, or all rows if it is empty.
 
-        The new rows come from `staged`, which is a table or a query. If the target table has no index, the new rows are
-        inserted before the old ones are deleted. A query that reads the target table then needs no temporary copy.
+        The new rows come from `staged`, which is a table or a query. If it is a query and the target table has no
+        index, the new rows are inserted before the old ones are deleted. The query can then read the target table
+        without a temporary copy.
         """
         table, names = self.quote_table_name(name), map(self.fold_case, columns)
         self._constraints = self.run(
