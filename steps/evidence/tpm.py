@@ -151,9 +151,9 @@ class TpmConnection:
         return response[10:]
 
     def flush_orphaned_handles(self, code: int) -> bool:
-        """Free objects that a killed process left in the swtpm emulator, if the TPM has run out of memory.
+        """Free keys or sessions that a killed process left in the swtpm emulator, if the TPM is out of memory.
 
-        `code` is the TPM's error code. Return whether any objects were freed. Freeing them is safe, because swtpm is
+        `code` is the TPM's error code. Return whether any of them were freed. Freeing them is safe, because swtpm is
         serving only this connection.
         """
         if code not in OUT_OF_MEMORY_CODES or not self.path.is_socket():

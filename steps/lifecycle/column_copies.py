@@ -268,7 +268,7 @@ def _is_copy_source_candidate(
 def _compute_matching_keys(name: str) -> set[str]:
     """Return the short hex hashes through which a column name can match a class.
 
-    Records identify columns by hashes of their names. The result has hashes of the name itself, of the name without a
+    A class lists its columns as hashes of their names. The result has hashes of the name itself, of the name without a
     join suffix such as `_x`, and of the wildcard patterns that match.
     """
     return {key.hex() for key in compute_matching_keys(escape_column_name(name))}

@@ -39,7 +39,7 @@ def mark_errors_after_append(lifecycle: StepLifecycle) -> Generator[None]:
 class SavedOutput(InPlaceOutputWriter):
     """An output that the project's own code saves, possibly by appending it to older rows.
 
-    The step calls `OutputWriter.prepare_result`, then saves the result in the `value` attribute, and then calls
+    The step calls `OutputWriter.prepare_result`, then writes the `value` attribute to its store, and then calls
     `check`.
 
     Attributes:

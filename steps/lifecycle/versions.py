@@ -180,7 +180,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], el
     discarded.
 
     Raises:
-        `StepError`: if the request fails, or if the first version failed its checks. That version is then discarded.
+        `StepError`: if the first version failed its checks, in which case it is discarded, or if the request fails.
     """
     first = versions[0]
     output, asset = first.output, first.permitted.asset
