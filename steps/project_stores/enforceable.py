@@ -101,9 +101,10 @@ class OutputUnderPermit:
 
     @property
     def is_strict(self) -> bool:
-        """Whether the permit withholds data, or the policy has a column allowlist for this output.
+        """Whether the permit withholds data, or limits the columns to a policy's allowlist.
 
-        If so, Comity refuses to record an output that it can't inspect.
+        If so, Comity refuses to record an output that it can't inspect. An allowlist alone counts only if the asset's
+        definition declares no columns.
         """
         return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 

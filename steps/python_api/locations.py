@@ -97,7 +97,8 @@ class StoreLocation(AssetLocation):
 class PartnerNodeLocation(AssetLocation):
     """The location of a partner's asset that is fetched from the partner's node.
 
-    The constructor's `limits` argument is a store. That store's settings limit the size of the table that is fetched.
+    The constructor's `limits` argument is a store. If it is a `Files` store, its settings limit the size of the table
+    that is fetched. Otherwise, the default limit applies.
     """
 
     def __init__(self, asset: Asset, limits: Store) -> None:
