@@ -217,8 +217,8 @@ def _find_telephone_numbers(text: str) -> Iterator[str]:
 def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> str:
     """Extract a phone number from text that could also be arithmetic, such as a `+` followed by an amount.
 
-    Returns the digits of a valid phone number, or `""` if the text looks like arithmetic. If the `+` has a space and a
-    word before it, `operand` is the last character of that word.
+    Returns the digits of a valid phone number, or `""` if the text looks like arithmetic. If the `+` follows a word and
+    has a space on each side, `operand` is the last character of that word.
     """
     if _DECIMAL.fullmatch(number_text):
         return ""

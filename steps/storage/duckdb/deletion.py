@@ -1,4 +1,4 @@
-"""Deletes out-of-date asset versions, which predate a withdrawal of consent, from a DuckDB store.
+"""Deletes the asset versions that a withdrawal of consent has made out of date from a DuckDB store.
 
 This includes the store's separate databases for previews and non-default execution modes. Dropping a table leaves its
 rows in the file, so the whole database is rewritten. Each deleted version keeps its row in the `comity.versions` table.

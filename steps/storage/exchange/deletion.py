@@ -1,7 +1,7 @@
 """Deletes out-of-date versions from the directories and buckets shared with partners, and notifies the node.
 
-A version is out of date if it predates a withdrawal of consent. Each copy's version is identified from the signed
-records stored next to it, so no table is opened.
+An out-of-date version may contain data about someone who has since withdrawn consent. Each copy's version is identified
+from the signed records stored next to it, so no table is opened.
 """
 
 from __future__ import annotations

@@ -247,8 +247,8 @@ class PartnerCopies:
                 added.
 
         Returns:
-            A pair: the signed records to store with the member's copy, and the causes of a refusal. Exactly one of the
-                two is empty.
+            A pair: the signed records to store with the member's copy, and the causes of a refusal. The records are
+                empty if the copy is refused or `copying` is false. The causes are empty if the copy is allowed.
         """
         retained_digests = self._list_retained_digests()
         response = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))

@@ -1,7 +1,8 @@
 """Finds and deletes the files of out-of-date versions, for `comity node prune --out-of-date`.
 
-A version is out of date if it predates a withdrawal of consent. This module handles your organization's own files. It
-identifies their versions from the `.comity` files of signed records, and never opens the data files.
+An out-of-date version may contain data about someone who has since withdrawn consent. This module handles your
+organization's own files. It identifies their versions from the `.comity` files of signed records, and never opens the
+data files.
 """
 
 from __future__ import annotations
