@@ -288,7 +288,7 @@ def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path |
     """Hash the code that called `govern`, and record the installed packages.
 
     Returns the measurement and the project's entry-point file, which is the starting point for finding each asset's
-    source files. The file is `None` if the project has no entry point.
+    source files. The file is `None` if the project has no entry point, and in a `comity dev` trial run.
     """
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)

@@ -468,7 +468,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return AssetReader(gate=None, step=None, home=self._resolve_node_location())
 
     def _require_governed_step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
-        """Return the current op's `GovernedStep`, or `None` if the op may write the asset without one, as in tests.
+        """Return the current op's `GovernedStep`, or `None` if the op may use the asset without one, as in tests.
 
         Raises:
             WriteRefused: if a policy may cover the asset, but the definitions were not passed to `govern`.

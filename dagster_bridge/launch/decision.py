@@ -33,8 +33,8 @@ _DECISIVE_OUTCOMES: Final[Mapping[RunAction, tuple[str, ...]]] = {
 class StepDecision:
     """The node's decision on one step (an op or a graph-backed asset) in a run.
 
-    If the step's inputs don't exist yet, the decision is only this node's prediction from a dry run, and `is_predicted`
-    is true.
+    If the step needs an input that the same run has yet to produce, the decision is only this node's prediction from a
+    dry run, and `is_predicted` is true.
     """
 
     unit: str
@@ -116,7 +116,7 @@ def build_refusal_decision(code: str, message: str) -> RunDecision:
 def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
     """Combine the node's decisions on a run's steps into one action: proceed, hold, refuse, or run only a part.
 
-    Steps whose inputs already exist get a real decision. The remaining steps get only a prediction from a dry run.
+    Steps that need no input from this run get a real decision. The other steps get only a prediction from a dry run.
 
     - If any real decision is still pending, the run is held in the queue.
     - If an output is refused, or is predicted to be refused, it is excluded along with everything downstream of it.
