@@ -25,8 +25,8 @@ ACCEPTED: Final = b"\x01"
 async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
     """Read the header of a stream, which is its first `count` bytes.
 
-    This can't read past the header, because the peer sends nothing more until it gets a reply. Fewer bytes are returned
-    if the stream ends or stalls.
+    The protocol requires the peer to send nothing more until it gets a reply, so any extra bytes are returned as part
+    of the header. Fewer bytes are returned if the stream ends or stalls.
     """
     data = b""
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S):

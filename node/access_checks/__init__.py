@@ -1,4 +1,4 @@
-"""Access checks, which must pass before a node hands out a key, signs anything about a version, or allows a copy.
+"""Access checks, which must pass before a node hands out a key, records or endorses a version, or allows a copy.
 
 This package only reads the node's state, and never writes to it. Its modules, in `node/access_checks/`, are:
 

@@ -136,7 +136,7 @@ def find_start_blockers(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> 
     """Return the cause codes that explain why an intent's unused permit can't be used to start work.
 
     Only problems that require the members to vote again are included. The result is empty if the intent has no unused
-    permit. Records that this node has not received yet are not reported as a cause.
+    permit, or if the permit has expired. Records that this node has not received yet are not reported as a cause.
     """
     permit = find_unused_permit(core, intent)
     if permit is None:

@@ -6,7 +6,7 @@ gives a reason. If several conditions are unmet, a refusal reports the first. Th
 | Use | What the node does |
 |---|---|
 | `read` | Accepts the contents of an input |
-| `check` | Accepts or decrypts its own version without a permit, for an asset check or an approver's comparison |
+| `check` | Accepts its own version or provides its key without a permit, for an asset check or a `look` comparison |
 | `copy` | Lets a store copy a version for a partner, or sends a pooled query response to its requester |
 | `own_key` | Gives one of its own steps the key to a sealed version |
 | `partner_key` | Gives a partner's step the key to a sealed version |

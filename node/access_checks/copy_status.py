@@ -4,8 +4,8 @@ Some asset versions must be approved individually before a partner receives them
 *result*. Its status is waiting, approved, copied, declined, or outdated. Stores, commands, and the web UI display this
 status.
 
-The status is derived from the conditions in `node/access_checks/condition_table.py`. Those depend only on signed
-records, so the status is the same after a restart.
+The status is derived from the node's stored records, using the conditions in `node/access_checks/condition_table.py`,
+so it is the same after a restart.
 """
 
 from __future__ import annotations

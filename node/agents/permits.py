@@ -166,11 +166,11 @@ class PermittedCall:
     def _find_reusable_requests(self) -> list[AgentRequest]:
         """Return the agent's earlier requests whose permits this request might reuse, smallest extract first.
 
-        An earlier request qualifies if all of these are true:
+        An earlier request qualifies only if all of these are true:
 
         - Its extract contains every table version that this request reads.
         - It has the same credential and purpose.
-        - It has the same SQL, or neither request's SQL has been reviewed.
+        - It has the same SQL, or neither request's SQL has been signed by a reviewer or an author.
         - If its extract has more tables than this request needs, the extract didn't fail.
 
         As a side effect, requests that read other versions of the same tables are added to `self.outdated`.

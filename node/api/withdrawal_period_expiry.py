@@ -1,8 +1,8 @@
 """Periodically marks versions as out of date when their withdrawal period has expired.
 
-A withdrawal period is the deadline for removing a person's rows from existing versions after the person withdraws
-consent. The check runs when the node starts, after each new version of a filter list, and every minute. It has a
-timeout, and doesn't block the node's other work.
+A withdrawal period is how long existing versions remain usable after a filter list is updated with a person's
+withdrawal of consent. The check runs when the node starts, after each new version of a filter list, and every minute.
+It has a timeout, and doesn't block the node's other work.
 """
 
 from __future__ import annotations

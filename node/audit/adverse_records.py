@@ -156,7 +156,7 @@ class _LazyVerifiedRecords(dict[bytes, Any]):
 
 
 class AdverseRecordFinder:
-    """Finds the valid revocations, invalidations, and suspensions that apply to given records.
+    """Finds the valid adverse records, such as revocations and invalidations, that apply to given records.
 
     Args:
         lookup_related_records: A function that takes a record ID and returns every record that refers to it, regardless
@@ -171,7 +171,7 @@ class AdverseRecordFinder:
         self._findings_by_authority: dict[bytes, list[AdverseFinding]] = {}
 
     def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
-        """Return the revocations, invalidations, and suspensions that affect the given records, oldest first.
+        """Return the findings, such as revocations and invalidations, that affect the given records, oldest first.
 
         This includes those that affect a certificate or credential on which one of the records relies. Suspensions that
         ended before the time `at` are omitted.
