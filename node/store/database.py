@@ -57,8 +57,9 @@ class Database:
     """A store's SQLite file, opened for exclusive use by this process.
 
     A store that was copied from another file may lack records that were later added to the original. The node therefore
-    numbers new records above any number that the original may have used (see `node/intents/drafting/drafts.py`). It
-    also doesn't resume intents that may have been finished in the original (see `node/core/past_intents.py`).
+    gives new asset versions higher version numbers than any that the original may have used (see
+    `node/intents/drafting/drafts.py`). It also doesn't resume intents that may have been finished in the original (see
+    `node/core/past_intents.py`).
 
     Args:
         clock: a function that returns the current Unix time in seconds.

@@ -98,8 +98,8 @@ def _iter_unclassified_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each unclassified asset that has personal columns, together with those columns.
 
-    `input_assets` lists the assets that steps are known to have read. It is needed for assets that were reported by
-    Comity 0.5.0 or earlier, which didn't track readers. Such an asset is skipped if it is in the list.
+    `input_assets` lists the assets that steps are known to have read. An asset in this list is skipped if the node has
+    no information about its readers, for example because it was reported by Comity 0.5.0 or earlier.
     """
     if not has_closed_policy(core):
         return

@@ -305,7 +305,7 @@ def _summarize_effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[
 def _list_added_reasons(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[CodedReason]:
     """List the causes and obligations that `outcome` has and the outcome `other` lacks.
 
-    The messages are worded according to the policies of the coalition that `core` serves.
+    The messages are worded according to the policies in `core`, which may be the active ones or a draft.
     """
     return [
         *select_causes_to_display(core, [cause for cause in outcome.causes if cause not in other.causes]),
