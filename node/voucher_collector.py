@@ -102,7 +102,8 @@ class _VoucherCollector:
     async def run_due_rounds(self, *, is_requested: bool) -> None:
         """Collect the vouchers that are due, both for waiting intents and for the periodic renewal.
 
-        The vouchers for waiting intents are collected first, and only if `is_requested` is true.
+        If `is_requested` is true, the vouchers for waiting intents are collected first, without waiting for the
+        periodic renewal.
         """
         if is_requested:
             await self._run_collection_round([])

@@ -568,8 +568,9 @@ def _select_decision(
 ) -> Decision | None:
     """Choose which decision on an intent `comity why` should show.
 
-    An intent can be decided again after a version was written under it. If the user asked about a particular version or
-    record, the decision behind that version or record is returned. Otherwise, the latest decision is returned.
+    An intent can be decided again after a version was written under it. The decision behind the record that the user
+    asked about, or behind the asset's latest version, is therefore preferred. If that doesn't apply to this intent, the
+    latest decision is returned.
     """
     record_ids = [head.actuation for head in (subject.last_written, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):

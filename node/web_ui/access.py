@@ -6,7 +6,7 @@ A malicious page can make the browser send requests to this server, either as cr
 rebinding. The `Host`, `Origin`, and `Sec-Fetch-*` headers reveal such requests, and the middleware rejects them before
 they reach the application.
 
-A browser reaches the web UI either at a loopback address or through a proxy, whose address must be in the node's
+A browser reaches the web UI either at a loopback address or through a proxy, at the single address in the node's
 settings. The proxy must forward the `Host` header. Headers added by a proxy are never read.
 
 Clients other than browsers can reach only the login routes and the static files. Everything else requires a session.

@@ -431,8 +431,8 @@ class Revocation(CanonicalStruct, frozen=True):
     The revocation takes effect for each voter as soon as that voter receives it, and doesn't cancel work that has
     already started.
 
-    If a key was compromised, `compromised_since` is the time from which its signatures are in doubt. Records that it
-    signed after that time are marked as suspect.
+    If a key was compromised, `compromised_since` is the time from which its signatures are in doubt. The time is shown
+    in audit reports, and in the warning on each version that relies on the key.
     """
 
     salt: Salt

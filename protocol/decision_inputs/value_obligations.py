@@ -72,8 +72,8 @@ class ColumnObligation:
 def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     """Validate a masking or row filter obligation, and return the parameter that configures it.
 
-    Besides the parameter that selects columns, an obligation has at most one such option. It is returned as a
-    `(name, value)` pair, such as `("first", 2)`. Both are empty if there is no option.
+    Besides the parameters that select columns or set a grace period, an obligation has at most one such option. It is
+    returned as a `(name, value)` pair, such as `("first", 2)`. Both are empty if there is no option.
 
     Raises:
         `DecodeError`: if the parameters are not valid for this type of obligation (`code`).

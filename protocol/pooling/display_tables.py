@@ -439,8 +439,9 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
 def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
     """Check whether `cell` is a histogram that `site` contributed to.
 
-    The caller uses this to avoid reporting that the site withheld the histogram. Before their sixth edition (version),
-    the evaluation rules label the routine rounding of bins with the cause `threshold`, although nothing was withheld.
+    The caller uses this to avoid reporting that the site withheld the histogram. Before the sixth edition (version) of
+    the evaluation rules, sites label the routine rounding of bins with the cause `threshold`, although nothing was
+    withheld.
     """
     return isinstance(cell, PooledBins) and site in cell.sites
 
