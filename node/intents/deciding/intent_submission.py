@@ -229,8 +229,8 @@ def _could_new_reviews_permit_more(
 def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: AnyRecord) -> bool:
     """Check whether a run's own launch ticket authorizes an intent that another run has submitted.
 
-    A run must pass this check to reuse the other run's intent. Otherwise, a run with a copied or narrower ticket would
-    gain all the permissions of the other run's ticket.
+    A run must pass this check to reuse the intent, unless it resumes the other run. Without the check, a run with a
+    copied or narrower ticket would gain all the permissions of the other run's ticket.
     """
     own, others = intent_draft.intent.header.subject, other.header.subject
     if own == others:

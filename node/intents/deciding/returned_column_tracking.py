@@ -44,7 +44,7 @@ def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> Re
     """Store the columns that a step returned for an asset that is or may be an export, replacing the previous list.
 
     A column may come with a profile, which summarizes its values. If a profile is already stored for the column, the
-    one that was computed from more rows is retained.
+    one that was computed from more rows is retained. However, a new profile that found contact details always wins.
 
     Raises:
         `RequestRefusedError`: `form_invalid` if the asset name is invalid.

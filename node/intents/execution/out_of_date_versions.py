@@ -112,7 +112,7 @@ def describe_out_of_date_version(
     """Describe one of this organization's out-of-date versions for a store that may need to delete it.
 
     Return `None` if the version is a partner's or is not out of date. If the store is the exchange, also return `None`
-    if the version was never copied there, or if the copy's deletion has been recorded.
+    if the node knows that it never copied the version there, or if the copy's deletion has been recorded.
     """
     is_deleted = bool(list_deletion_records(core.record_set, version_id, core.identity.member, location))
     if is_deleted and location == EXCHANGE:

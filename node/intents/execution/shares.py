@@ -326,8 +326,8 @@ def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
     """Check whether a partner may read a version only after this node has signed a release for it.
 
-    This is the case if the policy requires an approval for each version (`each_version`). It remains true for a while
-    after that setting is removed.
+    This is the case if the policy requires an approval for each version (`each_version`). If that setting is removed,
+    it remains true for an unreleased version if that version or the previous one was recorded as awaiting approval.
     """
     if is_subject_to_version_approval(core, version, member):
         return True

@@ -215,7 +215,7 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
 
     - Another write has taken its output's version number.
     - Its inputs have newer versions.
-    - The authority under which it was requested, such as a credential, has expired or been revoked.
+    - The credential or launch ticket under which it was requested has expired.
 
     Such an intent is kept as long as a queued run or a running program may still be waiting for it. If the work is
     still wanted, it is requested again with the next version number and the latest inputs.
