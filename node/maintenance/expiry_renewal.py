@@ -1,7 +1,7 @@
 """Implements `comity renew`, which reissues expiring records on the same terms and sends them to the node.
 
-The running node only reports what is expiring, and the command does the signing. A record can be renewed only with the
-key that originally signed it.
+The running node only reports what is expiring, and the command does the signing. A record that a person signed can be
+renewed only with the same personal key. The organization's records must have been signed with one of its current keys.
 """
 
 from __future__ import annotations

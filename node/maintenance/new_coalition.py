@@ -40,7 +40,7 @@ class CoalitionOptions:
         consents: Whether each member consents in advance to every use of its data that the rules allow. If not, the
             member is asked for consent each time. This remains so after partners have joined.
         owner_rules: A Cedar file of rules that each member sets for the use of its own data. A use needs to satisfy
-            these rules as well as have the member's consent.
+            these rules as well as have the member's consent. The file is ignored unless `consents` is set.
         days: How long certificates, credentials, and consents are valid.
     """
 
@@ -61,8 +61,9 @@ def create_coalition(
 ) -> tuple[CoalitionFile, list[str]]:
     """Create several node directories, and a coalition whose members are the nodes' organizations.
 
-    Each node gets a credential for automated jobs, and a record of its organization's advance consent to uses of its
-    data. Both are in the coalition file, so the node has them from its first start.
+    Each node gets a credential for automated jobs. If `coalition_options.consents` is set, it also gets a record of its
+    organization's advance consent to uses of its data. Both are in the coalition file, so the node has them from its
+    first start.
 
     Returns:
         The coalition file, and a list of notices for the user.

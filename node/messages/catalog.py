@@ -75,7 +75,7 @@ class CatalogEntry:
 def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
     """Load the documentation of all reason codes from `causes.json`, keyed by code.
 
-    The same code can appear in several categories, such as `cause` and `obligation`. It then has one entry per
+    The same code can appear in several categories, such as `cause` and `verification`. It then has one entry per
     category, in the order given by `FAMILIES`.
     """
     raw_entries = json.loads(Path(__file__).with_name("causes.json").read_bytes())
