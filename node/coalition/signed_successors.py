@@ -3,10 +3,10 @@
 If all members signed two different drafts of the next epoch, the coalition would split into two coalitions with the
 same name. A draft needs every existing member's signature, so the split is prevented as long as one member signs only
 one of the drafts. To enforce this, a file in the node directory tracks which draft of each epoch was signed from that
-directory.
+directory. None of this applies if the nodes choose the epoch in a ballot.
 
-There is one exception: a member may replace a draft that it created itself. This is safe because each of the other
-members signs at most one of the two drafts (docs/spec/epochs.md section 5).
+A member may still replace a draft that it created itself. This is safe because each of the other members signs at most
+one of the two drafts (docs/spec/epochs.md section 5).
 """
 
 from __future__ import annotations

@@ -341,8 +341,8 @@ class NodeLog:
         Only checkpoints that this node signed in this coalition are compared. A mismatch means that the store has lost
         records:
 
-        - If the checkpoint belongs to the current log, the node stops signing.
-        - If it belongs to an earlier log, the node only signs a record of the loss.
+        - If the checkpoint belongs to an earlier log, the node only signs a record of the loss.
+        - If it belongs to the current log, or to a later one that the store lacks, the node stops signing.
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]

@@ -23,8 +23,8 @@ class AuditModeScope(NamedTuple):
     Attributes:
         patterns: the audit mode patterns that can match an asset that the coalition governs. The last matching pattern
             wins, and a leading `!` excludes assets from audit mode.
-        others: the number of remaining patterns, which match only assets that the coalition doesn't govern. They still
-            matter, because the steps of those assets may read governed data.
+        others: the number of patterns that put only ungoverned assets in audit mode. Exclusions are not counted. These
+            patterns still matter, because the steps of those assets may read governed data.
     """
 
     patterns: tuple[str, ...] = ()

@@ -38,8 +38,8 @@ def build_dry_run_assumptions(
 ) -> AssumedNeeds:
     """Return the attestation evidence that a dry run assumes a step will have.
 
-    The evidence is assumed to be recent enough for any rule. Its trust tier is `tier` if that is given, and otherwise
-    the highest tier that the step's hardware can provide.
+    The evidence is assumed to be fresh if the coalition uses attestation challenges. Its trust tier is `tier` if that
+    is given, and otherwise the highest tier that the step's hardware can provide.
     """
     best = (
         0

@@ -77,7 +77,7 @@ def annotate_omitted_columns(
     partition_groups: Sequence[PartitionGroup],
     crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
-    """Annotate each permitted output with the classified input columns that the step must check for.
+    """Annotate each permitted output with the classified columns that the step must check for.
 
     These are the columns that the output does not declare, and the columns that would lose their class if the step
     renamed them.
