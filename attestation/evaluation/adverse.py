@@ -473,7 +473,8 @@ def _apply_misbehavior_proof(
     proofs show the same contradiction, only the first has an effect.
 
     If the two records are votes, the proof has no effect here, and decisions that include those votes remain valid.
-    Double votes are instead checked before a step starts (docs/spec/decision.md section 7).
+    Double votes instead count against the member that cast them, and are checked before a step starts
+    (docs/spec/decision.md section 7).
     """
     had_effect = False
     for subject in proof.header.subject:

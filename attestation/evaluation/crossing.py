@@ -177,8 +177,9 @@ def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterat
     An input is refused in any of these cases:
 
     - It uses the name of another member's asset.
-    - It has a class for which this coalition's policy defines no local equivalent.
-    - Its description is less restrictive than the description that its source coalition is expected to vouch for.
+    - It comes from a recognized coalition, and has a class for which the policy defines no local equivalent.
+    - It comes from a recognized coalition, and its description is less restrictive than the description that the
+      recognized coalition is expected to vouch for.
     """
     recognitions = (
         context.governance.get_active_recognitions(context.vote_request.body.t) if group.crossings else {}
