@@ -305,7 +305,7 @@ def update_taint_records(
     reported problem or is itself tainted. It is *out of date* if a withdrawal of consent affects it, which counts as
     worse. The worst input decides what happens:
 
-    - If it is invalidated, the node signs a taint record, unless some member already has.
+    - If it is invalidated, the node signs a taint record, unless one from any member already applies.
     - If it is out of date, the node signs a taint record with that cause, unless the version is already out of date.
 
     The node also revokes its own taint records whose cause no longer applies, provided that it knows all of the inputs.

@@ -319,8 +319,8 @@ def iter_copy_decisions(
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """Yield the valid decisions in which people approved or declined giving `member` a copy of a version.
 
-    Each decision is paired with the authority classes in which its signer may decide. These are empty if the signer is
-    outside the writer's organization or is deciding on their own work.
+    Each decision is paired with the authority classes in which its signer may decide. These are empty if the signer
+    isn't a person in the writer's organization, or is deciding on their own work.
 
     A decision is invalid at time `t` if it, or a credential that authorizes it, is revoked or suspended. In addition:
 

@@ -514,7 +514,7 @@ class Requester:
 
         A refusal by a quorum is final immediately. Without a quorum for a permit or a refusal, the intent is left
         waiting. If the step must write all of its outputs together, a permit for only some of them is accepted only
-        when a voter refused one of the others.
+        when one of the permit's own votes refuses an omitted output.
 
         Args:
             timed_out: whether the wait for votes is over. This comes from a `TimePassed` event rather than from the
@@ -562,7 +562,8 @@ class Requester:
         identical votes that is large enough to include an honest member.
 
         `is_final` is true once the wait has timed out or all members have responded. From then on, only a suspect vote
-        delays the permit, and the missing members get `REPLACEMENT_VOTES_WAIT_S` seconds to vote.
+        delays the permit. The request is then resent to the missing members until `REPLACEMENT_VOTES_WAIT_S` seconds
+        after it was first sent.
         """
         vote_request, epoch, votes = (
             tracked.require_last_vote_request(),

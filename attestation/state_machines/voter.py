@@ -187,7 +187,7 @@ class Voter:
 
         - It has already voted on a different request with the same intent and timestamp.
         - The timestamp is far from the node's clock.
-        - The request's sender isn't the member that created the intent.
+        - The request wasn't signed by the member that created the intent.
         - The node can't evaluate the request.
         - The node has just started, and so may have lost a vote or missed a revocation.
         """

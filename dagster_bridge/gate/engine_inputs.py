@@ -143,8 +143,9 @@ class EngineInput:
         the table that the asset declares. If none is available, the input remains unverified.
 
         Returns:
-            `False` if the input's recorded digests are of the loaded value rather than of a database or Spark table.
-                Otherwise `True`, even if the input remains unverified.
+            `True` if the input's recorded digests are of a database or Spark table, or if it has no digests but
+                declares a table, even if the input remains unverified. Otherwise `False`, for example if the digests
+                are of the loaded value.
 
         Raises:
             `StepError`: if the table doesn't match a record or doesn't exist.

@@ -49,10 +49,10 @@ from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non
 def check_non_tabular_export(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
 ) -> None:
-    """Check a closed export whose function returned no table, so that Comity can't inspect its data.
+    """Check a closed export whose function returned no table, which leaves Comity no data to inspect.
 
-    Such an export is allowed only if all of the step's inputs are closed exports too. If the asset isn't a closed
-    export and no other asset reads it, this function only reports the asset's columns to the node.
+    Such an export is allowed only if all of the step's inputs are closed exports too. If the asset isn't an export
+    and no other asset reads it, this function only reports the asset's columns to the node.
 
     Raises:
         WriteRefused: if the export has an input that isn't a closed export. The asset's function has already run at

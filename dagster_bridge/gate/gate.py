@@ -199,9 +199,9 @@ class Gate:
         The function may run if the step is permitted or ungoverned.
 
         Raises:
-            GovernanceFailure: if the step isn't permitted, an input fails verification, or the permit can't be enforced
-                on an output. Even without a policy, it is also raised if a developer's local run could write to a
-                production database or Spark table.
+            GovernanceFailure: if `get_governed_step` raises, an input fails verification, or the permit can't be
+                enforced on an output. Even without a policy, it is also raised if a developer's local trial run may
+                write to any database or Spark table, because the table could be production's.
         """
         context = get_current_step()
         if context is None:
