@@ -284,7 +284,7 @@ async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: tri
     server.set_peers([north.peer])
     for transport in (asker, server):
         await nursery.start(transport.run)
-    await until(lambda: asker.connected() and north.transport.get_connected_peers())
+    await until(lambda: asker.get_connected_peers() and north.transport.get_connected_peers())
     assert await asker.request_files(south.name, b"second", timeout_s=DEADLINE_S) == b"second"
     assert await fetch(north, south) == PART
     server.set_peers([])

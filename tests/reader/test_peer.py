@@ -177,7 +177,7 @@ async def test_peer_adopts_and_forwards_epoch_chosen_by_ballot() -> None:
 async def test_node_syncs_from_peer_before_voting() -> None:
     """A node that begins goes through its pages first; what it says there is held."""
     meeting = Meeting()
-    policy = meeting.organization.create_record(
+    policy = meeting.organization.write(
         "owner_policy", START, {"consents": [{"data_class": "*", "mode": "live"}]}, name="owner", number=1
     )
     meeting.take(policy)
@@ -212,7 +212,7 @@ async def test_node_stores_records_offered_by_peer() -> None:
     meeting = Meeting()
     revoked = meeting.world[SOUTH].certificate
     said = {"reason": "key_lost"}
-    revocation = meeting.organization.create_record("revocation", START, said, subject=[revoked.id])
+    revocation = meeting.organization.write("revocation", START, said, subject=[revoked.id])
     async with meeting.connected() as asking:
         assert await asking.request("offer", records=[revocation]) == {"frame": "records"}
         held = meeting.core.record_set.get(records.read_record(revocation).id)
@@ -222,7 +222,7 @@ async def test_node_stores_records_offered_by_peer() -> None:
 
 def asked_by_the_peer(meeting: Meeting) -> tuple[bytes, bytes, bytes]:
     """Credential, intent and ask, written by the pages."""
-    credential = meeting.organization.create_record(
+    credential = meeting.organization.write(
         "credential",
         START - 500,
         {

@@ -197,7 +197,7 @@ def test_salt_survives_kills_rollback_and_in_place_sealing(here, monkeypatch):
     assert len(reads("drafts/large")) == len(large)
     shutil.rmtree(own / "drafts")
 
-    killed(monkeypatch, "promote", lambda: study.release(1))
+    killed(monkeypatch, "commit_version", lambda: study.release(1))
     assert reads().equals(build_marked_table(1))
     assert not list(own.glob(".next/*.salt"))
     first, wrong = north.get_latest_version("released")["actuation"], study.release(2)

@@ -138,7 +138,7 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
         )
 
     # Another member's node names the institute's permit.
-    own, request = south.submit_step("pooled", RELEASED), fetches.build_file_request
+    own, request = south.step("pooled", RELEASED), fetches.build_file_request
     study.north.comity("share", "released", "--to", SOUTH)
     share_client.fetch_file_range(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:

@@ -345,7 +345,7 @@ async def run_trial(place: Path, seed: int, deaths: int, pipe: Connection) -> Co
     async with trio.open_nursery() as nursery:
         partners = {name: await nursery.start(run_partner, homes[name]) for name in (SOUTH, INSTITUTE, BOARD)}
         for partner in partners.values():
-            await partner.until(lambda status: status["votes"] and status["reachable"] == 3)
+            await partner.wait_for_status(lambda status: status["votes"] and status["reachable"] == 3)
         await publish_automation_credential(partners[SOUTH])
         trial = FailureTrial(volume, homes[NORTH], partners, pipe, Random(seed))
         for number in range(deaths + 1):

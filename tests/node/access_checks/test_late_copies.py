@@ -306,7 +306,7 @@ async def test_access_grant_requires_access_check_and_lasts_one_call():
         AccessRequest("copy", create_standalone_core(MemoryCoalition(FOUR_MEMBERS), FOUR_MEMBERS[0])),
         WorkerThread("test"),
     )
-    with pytest.raises(LocalProtocolError, match="only by `clear`"):
+    with pytest.raises(LocalProtocolError, match="only by `authorize_access`"):
         AccessGrant(request, object())
     try:
         assert await worker.run(lambda: authorize_access(request).request) is request

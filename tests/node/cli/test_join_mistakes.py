@@ -113,7 +113,7 @@ class Starting:
     def __init__(self) -> None:
         self.answers: list[dict[str, Any] | None] = [None, {"votes": False}, {"votes": True}]
 
-    def status(self) -> Any:
+    def get_status(self) -> Any:
         answer = self.answers.pop(0)
         if answer is None:
             raise NodeNotRunningError("nobody listens")
@@ -131,7 +131,7 @@ def test_waiting_for_status_also_waits_for_node_startup(monkeypatch: pytest.Monk
 class NeverStarted:
     """A node whose process runs and does not answer."""
 
-    def status(self) -> Any:
+    def get_status(self) -> Any:
         raise NodeStartingError(
             "the node is starting", hint="to wait for it: comity node status --until quorum"
         )

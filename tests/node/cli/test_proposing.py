@@ -133,10 +133,10 @@ async def test_competing_draft_is_rejected_without_ballots(
 class Departing:
     """A hand whose node knows what a departure concerns."""
 
-    def reader(self) -> Departing:
+    def create_reader_client(self) -> Departing:
         return self
 
-    def departure(self, member: str) -> dict[str, Any]:
+    def get_departure_impact(self, member: str) -> dict[str, Any]:
         return {
             "member": member,
             "assets": 1,

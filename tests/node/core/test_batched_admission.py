@@ -21,6 +21,7 @@ from comity.protocol.bodies.execution import Observation
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import FeedFrame, OfferFrame, PageFrame, VoteRequestFrame, encode_frame
 from comity.protocol.serialization.envelope import SignedRecord
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_coalition import BOARD, ENGINES, NORTH, SOUTH, START, MemoryCoalition
 from memory_store import MemoryStore
@@ -59,7 +60,9 @@ class Counted(CoalitionCore):
         self.store: CountingStore
         self.calls: list[int] = []
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
-        super().__init__(identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,))
+        super().__init__(
+            identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+        )
         self.admit_records(world.common)
         self.calls.clear()
         self.store.flushes = 0

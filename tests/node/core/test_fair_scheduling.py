@@ -44,7 +44,7 @@ class Idle:
 
     store = MemoryStore()
 
-    def drain(self) -> list[Any]:
+    def drain_outbox(self) -> list[Any]:
         return []
 
 

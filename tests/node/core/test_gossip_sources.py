@@ -142,7 +142,7 @@ async def test_empty_response_does_not_stop_head_fetch_from_other_sources(
             await trio.lowlevel.checkpoint()
             return work()
 
-        async def fetch_head_from(self, asset: str, partition: str, nodes: list[str]) -> None:
+        async def fetch_head_from_nodes(self, asset: str, partition: str, nodes: list[str]) -> None:
             await trio.lowlevel.checkpoint()
             assert (asset, partition) == head
             asked.extend(nodes)

@@ -374,7 +374,7 @@ async def test_rollback_record_from_non_writer_is_ignored(autojump_clock, world,
     await institute.stop()
     made: Any = north.core.record_set.get(again)
     body = msgspec.structs.replace(made.body, salt=NO_SALT)
-    said = world[NORTH].node.write(
+    said = world[NORTH].node.create_record(
         "actuation",
         body,
         START,

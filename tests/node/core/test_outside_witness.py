@@ -37,7 +37,9 @@ def witness():
 def home_with(place, witness, url="", kind=4, more=""):
     home = create_coalition(place, (NORTH,))[NORTH]
     with home.config.open("a") as file:
-        file.write(f'[witness]\npartners = true\n[[witness.outside]]\nkey = "{witness.key(kind)}"\n')
+        file.write(
+            f'[witness]\npartners = true\n[[witness.outside]]\nkey = "{witness.format_verifier_key(kind)}"\n'
+        )
         file.write(f'url = "{url or witness.url}"\n{more}')
     return home
 
@@ -104,15 +106,19 @@ async def test_external_witness_cosigns_log_after_registration(place, witness, k
         assert await problem(house) == ""
         await grow(house)
     ((key, size, note),) = execute_sql(home.store, "SELECT key, size, note FROM witnessed")
-    assert [(size,)] == [(witness.size(origin),)] == execute_sql(home.store, "SELECT count(*) FROM leaves")
-    assert key == witness.key()
+    assert (
+        [(size,)]
+        == [(witness.get_log_size(origin),)]
+        == execute_sql(home.store, "SELECT count(*) FROM leaves")
+    )
+    assert key == witness.format_verifier_key()
     assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
     sent = rf"old \d+\n(\S{{44}}\n)*\n{origin}\n\d+\n\S{{44}}\n\n— {origin} \S{{92}}\n"
     assert all(re.fullmatch(sent, body.decode()) for _, body in witness.asked if body)
 
     run_comity("audit", "--out", place / "report", "--home", home.path)
     said = run_comity(
-        "verify", place / "report", "--roots", home.roots, "--witness", witness.key(kind)
+        "verify", place / "report", "--roots", home.roots, "--witness", witness.format_verifier_key(kind)
     ).output
     assert f"Witnessed by {witness.name}, whose key you specified" in said
     assert f"{size}. Records not confirmed by a witness: 0" in said
@@ -125,7 +131,9 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(place, witn
 
     def extended(text):
         """An empty line, and a cosignature that takes the node's signature for a part of the text."""
-        return b"\n" + witness.cosignature(text + "\n" + witness.asked[-1][1].decode().rpartition("\n\n")[2])
+        return b"\n" + witness.create_cosignature(
+            text + "\n" + witness.asked[-1][1].decode().rpartition("\n\n")[2]
+        )
 
     lies = [
         (lambda _: (409, b"999999\n"), "reports 999999 records"),
@@ -142,10 +150,13 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(place, witn
         (lambda _: (200, b""), "did not cosign"),
         (lambda _: (200, b"\xff" * 1_000_000), "does not contain a valid cosignature"),
         (lambda text: (200, stranger.create_cosignature(text)), "does not contain a valid cosignature"),
-        (lambda text: (200, witness.cosignature(f"{text}more\n")), "does not contain a valid cosignature"),
+        (
+            lambda text: (200, witness.create_cosignature(f"{text}more\n")),
+            "does not contain a valid cosignature",
+        ),
         (lambda text: (200, extended(text)), "does not contain a valid cosignature"),
-        (lambda text: (200, witness.cosignature(text, -86_400)), "seconds behind"),
-        (lambda text: (200, witness.cosignature(text, 120)), "seconds ahead"),
+        (lambda text: (200, witness.create_cosignature(text, -86_400)), "seconds behind"),
+        (lambda text: (200, witness.create_cosignature(text, 120)), "seconds ahead"),
     ]
     with capture_logs() as lines:
         async with running(home) as house:
@@ -206,7 +217,7 @@ async def test_key_renewal_does_not_hide_loss_of_witnessed_records(place, witnes
             each.read_body(Observation).parameters
             for each in store.list_rows_by_subject(compute_control_subject("records_lost"), 0)
         )
-    assert (lost["log"], lost["signed"]) == (earlier, witness.size(earlier))
+    assert (lost["log"], lost["signed"]) == (earlier, witness.get_log_size(earlier))
 
 
 async def test_node_closes_connection_on_endless_witness_response(place, witness, monkeypatch):

@@ -328,7 +328,7 @@ def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:
     from comity.protocol.serialization.body_decoding import decode_body
 
     body: Any = decode_body(ask)
-    record: SignedRecord = north.node.write(
+    record: SignedRecord = north.node.create_record(
         "ask", msgspec.structs.replace(body, relied=(), salt=NO_SALT), START, subject=ask.header.subject
     )
     return record

@@ -179,7 +179,7 @@ async def test_forged_vote_request_or_permit_does_not_affect_resumed_intent(
     assert tracked.ask is not None
     liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
     ask = VoteRequest(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
-    said = liar.write("ask", ask, far, subject=(intent,))
+    said = liar.create_record("ask", ask, far, subject=(intent,))
     records = [said]
     if tracked.permit is not None:
         body: Permit = tracked.permit.body
@@ -194,7 +194,7 @@ async def test_forged_vote_request_or_permit_does_not_affect_resumed_intent(
             votes=body.votes,
             expires=far + 600,
         )
-        records.append(liar.write("permit", forged, far, subject=(intent,)))
+        records.append(liar.create_record("permit", forged, far, subject=(intent,)))
     await north.service.call(lambda: north.core.admit_records(records))
     north = await again(north, nodes, nursery)
     if tracked.permit is not None:

@@ -186,7 +186,7 @@ async def test_unresponsive_member_does_not_delay_others(autojump_clock, world, 
     writer.core.admit_records([intent])
     assert (
         await reader.service.fetch_missing_records(
-            lambda: () if reader.store.holds([intent.id]) else (intent.id,), 5
+            lambda: () if reader.store.find_existing_ids([intent.id]) else (intent.id,), 5
         )
         == ()
     )
@@ -278,7 +278,7 @@ async def test_each_write_increments_head_generation(autojump_clock, world, nort
     for generation in (1, 2, 3):
         answer = await submit_and_wait(north, world, build_step_request("plain/a", run=f"run-{generation}"))
         await record_first_output(north, answer, str(generation).encode())
-        (head,) = north.store.heads(f"{NORTH}/plain/a")
+        (head,) = north.store.list_heads(f"{NORTH}/plain/a")
         assert head.generation == generation
 
 
@@ -331,13 +331,13 @@ async def test_junk_materializations_do_not_hide_other_members_assets(
     """Actuations that no permit carries are heads of nothing, whatever time they claim; each has its own bound."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
-    (head,) = north.store.heads(f"{NORTH}/plain/a")
+    (head,) = north.store.list_heads(f"{NORTH}/plain/a")
     await institute.service.fetch_head(f"{NORTH}/plain/a", "")
     actuation = north.core.record_set.get(head.actuation)
     assert actuation is not None
     monkeypatch.setattr(published_assets, "PARTNER_SLOTS_MAX", 3)
     junk = [
-        world[SOUTH].node.write(
+        world[SOUTH].node.create_record(
             "actuation",
             msgspec.structs.replace(actuation.body, asset=f"{SOUTH}/plain/j{number}"),
             north.core.clock.now() + 10 + number,
@@ -348,7 +348,7 @@ async def test_junk_materializations_do_not_hide_other_members_assets(
         for number in range(5)
     ]
     institute.core.admit_records(junk)
-    assert institute.store.heads(f"{SOUTH}/plain/j0") == []
+    assert institute.store.list_heads(f"{SOUTH}/plain/j0") == []
     assert [row.asset for row in published_assets.list_coalition_partner_assets(institute.core)] == [
         f"{NORTH}/plain/a"
     ]
@@ -358,13 +358,13 @@ async def test_junk_materializations_do_not_hide_other_members_assets(
 async def test_head_advances_only_after_materialization_certificate_arrives(autojump_clock, world, nodes):
     north, south = nodes[NORTH], nodes[SOUTH]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
-    made = north.store.heads(f"{NORTH}/plain/a")[0].actuation
+    made = north.store.list_heads(f"{NORTH}/plain/a")[0].actuation
     records = collect_verification_records(north.core.record_set, made)
     south.core.admit_records([record for record in records if record.id == made])
-    before = south.store.heads(f"{NORTH}/plain/a")
+    before = south.store.list_heads(f"{NORTH}/plain/a")
     for record in records:
         south.core.admit_records([record])
-    (head,) = south.store.heads(f"{NORTH}/plain/a")
+    (head,) = south.store.list_heads(f"{NORTH}/plain/a")
     assert (before, head.actuation) == ([], made)
 
 

@@ -36,7 +36,7 @@ async def weighed(node: VirtualTimeNode, world: MemoryCoalition, run: str) -> An
     """What a dry run says of the weight of a work on the version."""
     await node.service.fetch_head(A, "")
     form, given = (
-        build_step_request("plain/b", A, run=run, build_step_request="s"),
+        build_step_request("plain/b", A, run=run, step="s"),
         build_step_defaults(world, node.name),
     )
     answer = await node.service.call(

@@ -110,11 +110,11 @@ async def test_held_run_reports_who_declined(place, north, south):
         holds=True,
         wait_s=0.3,
     )
-    held = await north.ask(lambda client: client.submit_launch(form))
+    held = await north.call_api(lambda client: client.submit_launch(form))
     officer = await approver(south, place, "one")
     words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
     await heard(north, (await run_cli(south, *words)).json["declined"])
-    (standing,) = await north.ask(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
+    (standing,) = await north.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
     (cause,) = standing.steps["pooled"].declined
     assert standing.standing == "waits"
     assert cause.message.endswith(f'({OFFICER} at {SOUTH}): "too early"')
@@ -135,7 +135,7 @@ async def test_approver_can_withdraw_decline_or_approve_later(place, north, sout
     assert "has not declined it" in (await run_cli(south, *words, "--withdraw", status=2)).errors
     await run_cli(south, *words, "--decline", "third", "--yes")
     await run_cli(south, *words, "--yes")
-    decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
+    decided = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
     assert decided.outcome == "execute"
     assert decided.declined == []
     too_late = await run_cli(south, *words, "--decline", "fourth", "--yes", status=2)
@@ -154,7 +154,7 @@ async def test_decline_from_ineligible_approver_is_ignored(place, north, south, 
             == "no intent on this node is waiting for an approval that this credential could provide"
         )
         await heard(north, said["declined"])
-    why: Any = await north.ask(partial(NodeClient.get_explanation, name=asked.intent), "reader")
+    why: Any = await north.call_api(partial(NodeClient.get_explanation, name=asked.intent), "reader")
     assert why["intents"][0]["intent"]["declined"] == []
     assert "declined" not in (await run_cli(north, "waiting")).output
 
@@ -241,7 +241,7 @@ async def test_withdrawing_approval_does_not_revive_earlier_decline(place, monke
         return approvals_and_tickets.sign_withdrawal(holder, said.json["approval"])
 
     back = await trio.to_thread.run_sync(taken_back)
-    await south.ask(lambda client: client.submit_record(back.to_bytes()), "operator")
+    await south.call_api(lambda client: client.submit_record(back.to_bytes()), "operator")
     shown = await intent(south, asked.intent)
     assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
     assert shown["declined"] == []

@@ -115,7 +115,7 @@ async def test_all_or_nothing_step_is_deferred_if_one_output_needs_approval(plac
         (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
         assert (said.outcome, [need.code for need in said.waiting_reasons]) == ("defer", ["approval"])
         again = await submit_step(
-            house, build_step_request("plain/a", build_step_request="both", outputs=both.outputs, wait_s=0.5)
+            house, build_step_request("plain/a", step="both", outputs=both.outputs, wait_s=0.5)
         )
         assert (again.intent, again.outcome) == (said.intent, "defer")
 

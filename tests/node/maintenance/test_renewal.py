@@ -230,8 +230,8 @@ def test_reissued_node_credential_uses_newest_node_key(north, homes) -> None:
 
 def test_node_keeps_credential_when_renewed_twice_before_starting(north) -> None:
     credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
-    renewed(north, north.key("organization"))
-    (again,) = renewed(north, north.key("organization"))["again"]
+    renewed(north, north.get_key_path("organization"))
+    (again,) = renewed(north, north.get_key_path("organization"))["again"]
     found = {
         each.id.hex(): each
         for each in create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
@@ -240,9 +240,9 @@ def test_node_keeps_credential_when_renewed_twice_before_starting(north) -> None
 
 
 def test_key_left_by_interrupted_renewal_is_used_without_public_key_file(north) -> None:
-    left = create_key(north.key("node.next")).public_key
+    left = create_key(north.get_key_path("node.next")).public_key
     (north.keys / "node.next.pub.json").unlink()
-    renewed(north, north.key("organization"))
+    renewed(north, north.get_key_path("organization"))
     assert load_public_key(north.keys / "node.pub.json") == left
     assert not list(north.keys.glob("*next*"))
 
@@ -253,7 +253,7 @@ def test_forged_record_in_store_is_not_reissued(north) -> None:
     header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
     forged = assemble_record(encode(header), genuine.body_bytes, genuine.signatures)
     keep(north, [forged])
-    (again,) = renewed(north, north.key("organization"))["again"]
+    (again,) = renewed(north, north.get_key_path("organization"))["again"]
     (record,) = create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     assert record.id.hex() == again["record"]
     assert decode_credential_body(record).previous == genuine.id

@@ -215,7 +215,7 @@ def test_data_reaches_third_coalition_only_with_original_owners_consent(here):
     assert [each["name"] for each in institute.get_latest_version("national", "nation")["vouched"]] == [
         "alliance"
     ]
-    assert not any(b"north1" in each.to_bytes() for each in ministry.records("nation"))
+    assert not any(b"north1" in each.to_bytes() for each in ministry.list_records("nation"))
     north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     wait_until_truthy(lambda: institute.get_latest_version("national", "nation")["marks"])
 

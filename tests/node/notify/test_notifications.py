@@ -89,7 +89,7 @@ def test_waiting_intent_notifies_once_and_again_when_needs_change() -> None:
     assert events(teller, look(row("a", "deferred", "approval"))) == [("waits", "a")]
     assert events(teller, look(row("a", "deferred", "approval"))) == []
     # On its way again it is neither settled nor new.
-    assert events(teller, look(asking=frozenset({"a"}))) == []
+    assert events(teller, look(voting=frozenset({"a"}))) == []
     assert events(teller, look(row("a", "deferred", "approval"))) == []
     assert events(teller, look(row("a", "deferred", "consent"))) == [("waits", "a")]
     assert events(teller, look(row("a", "held"))) == [("held", "a")]

@@ -47,7 +47,7 @@ SENDER = "comity.node.notify.lineage_sender"
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("LOOK_EVERY_S", "PAUSE_S_MIN", "PAUSE_S_MAX"):
+    for name in ("POLL_INTERVAL_S", "PAUSE_S_MIN", "PAUSE_S_MAX"):
         monkeypatch.setattr(f"{SENDER}.{name}", 0.01)
 
 

@@ -187,7 +187,7 @@ async def test_vote_that_cannot_be_reproduced_is_shown_as_different(autojump_clo
         honest.body, judgements=(msgspec.structs.replace(judgement, weight=judgement.weight + 1),)
     )
     liar = world[INSTITUTE].node
-    wrong = liar.write("vote", body, honest.header.at, subject=honest.header.subject)
+    wrong = liar.create_record("vote", body, honest.header.at, subject=honest.header.subject)
     north.core.record_set.admit([wrong])
     (shown,) = working(north, wrong.id.hex())
     assert (shown["votes"][0]["equal"], shown["votes"][0]["differs"]) == (False, ["judgements"])

@@ -322,7 +322,7 @@ async def test_api_requires_session(alone):
 
 @pytest.mark.slow
 async def test_every_response_sets_security_headers(alone):
-    link = str((await alone.ask(lambda client: client.create_web_ui_link(), "operator"))["link"])
+    link = str((await alone.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"])
     address, _, code = link.partition("#code=")
     visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
     _, _, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
