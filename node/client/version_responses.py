@@ -1,10 +1,13 @@
 """Defines the JSON responses for lineage, asset uses, withheld rows, and invalidated versions.
 
-It also defines the reports that confirm or dispute a version, and the JSON output of `comity adopt` and `comity exec`,
-two commands that create versions. `dagster_bridge/adoption.py` and `steps/exec/governed_process.py` write that output.
+This module also defines the types of:
 
-As in `node/client/responses.py`, these types describe JSON, and each field's docstring is published in the OpenAPI
-document.
+- The reports that confirm or dispute an asset version.
+- The JSON output of `comity adopt`, which `dagster_bridge/adoption.py` writes.
+- The JSON output of `comity exec`, which `steps/exec/governed_process.py` writes. Like `comity adopt`, this command
+  creates versions.
+
+As in `node/client/responses.py`, each field's docstring is published in the OpenAPI document.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Maintains `reach.json`, the file that lists which assets a coalition governs.
 
-If a coalition's `coalition.toml` or store is corrupted, the node uses `reach.json` to tell which steps must wait for
-that coalition. If `reach.json` is missing too, all steps wait. The file is maintained only on a node that has several
-coalitions.
+A coalition is unavailable if its `coalition.toml` or store is corrupted. The node then uses `reach.json` to tell which
+steps must wait until that coalition is available again. If `reach.json` is missing too, all steps wait. Only a node
+that belongs to several coalitions maintains the file.
 """
 
 from __future__ import annotations

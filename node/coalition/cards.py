@@ -119,12 +119,12 @@ def _build_card(document: TomlDocument) -> Card:
 
 
 def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
-    """Return warnings if nodes' cards share an address, or if the cards' members can't reach each other.
+    """Return warnings if two node cards list the same address, or if their organizations can't reach each other.
 
     Args:
-        members: the current members, if the cards' organizations are joining an existing coalition. In that case, only
-            shared addresses are reported. `check_epoch_policies` reports unreachable members when it checks the draft
-            epoch.
+        members: the current members of the coalition that these organizations are joining, if it already exists. If
+            `members` is given, this function reports only shared addresses. Unreachable members are then reported by
+            `check_epoch_policies`, when it checks the draft epoch.
     """
     warnings: list[FileWarning] = []
     nodes_by_address = {

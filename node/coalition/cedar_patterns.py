@@ -19,8 +19,9 @@ def build_entry_condition(
 ) -> str:
     """Build the Cedar `when` and `unless` clauses that limit a rule to the assets of one policy entry.
 
-    The rule must already be limited to the entry's data class. The clauses match every asset of the entry. They can
-    also match an unrelated asset, but only if a segment of the entry's pattern appears twice in that asset's name.
+    The clauses don't check the entry's data class, so the rest of the rule must do that. They never miss an asset of
+    the entry. A false positive is possible, but only for an asset whose name contains a segment of the entry's pattern
+    twice.
 
     Args:
         id_expression: the Cedar expression for the asset's ID.

@@ -314,11 +314,14 @@ def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _describe_unlisted_member(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
-    """Describe a member that a coalition file's epoch includes but the file's `members` list omits.
+    """Build the error for a member that is in a coalition file's epoch but not in the file's `members` list.
 
-    Returns the TOML key to report and an error message. `others` are the extra names in the `members` list, which the
-    epoch doesn't include. If one of them looks like a misspelling of `member_id`, the message reports that name
-    instead.
+    Returns the TOML key to report and an error message.
+
+    Args:
+        member_id: the missing member.
+        others: the names that are in the `members` list but not in the epoch. If one of these looks like a misspelling
+            of `member_id`, the message reports the misspelled name instead.
     """
     matches = difflib.get_close_matches(member_id, others, n=1)
     if matches:

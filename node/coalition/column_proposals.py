@@ -1,7 +1,8 @@
 """Proposes whether to keep or withhold each column of an export, based on the column's name and sampled values.
 
-This module treats more names as personal than `node/coalition/personal_column_names.py` does. A false positive in that
-module can block steps. Here it only costs the reviewer one edit, whereas a missed column exports data.
+This module treats more column names as personal than `node/coalition/personal_column_names.py` does, because false
+positives are cheaper here. In that module, a false positive can block steps. In this module, a false positive only
+means that a reviewer must edit one proposal, whereas a false negative exports personal data.
 """
 
 from __future__ import annotations
@@ -145,9 +146,9 @@ def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
 
 
 def _is_non_person_label(shape: ColumnShape) -> bool:
-    """Check whether a column's values only look like people's names, as in a column called `city`.
+    """Check whether a column's values resemble people's names although its name shows that they are something else.
 
-    The column's own name must indicate something other than people.
+    An example is a column called `city`.
     """
     words = " ".join(_WORDS.findall(shape.name)).lower()
     return (

@@ -142,11 +142,12 @@ class CompiledSettings:
     """The Cedar rules and asset entries that were compiled from a policy file's settings, such as `mask`.
 
     Attributes:
-        source_rules: the policy's handwritten or default Cedar rules. The full Cedar text consists of these, followed
-            by the generated `rules`.
-        by_start_line: the setting that produced each generated rule, keyed by the rule's first line number in the full
-            Cedar text.
-        patterns: the asset pattern of the `[[assets]]` entry that produced each rule, keyed by rule ID.
+        source_rules: the policy's handwritten or default Cedar rules.
+        rules: the Cedar rules generated from the settings. The policy's full Cedar text is `source_rules` followed by
+            `rules`.
+        by_start_line: maps the line on which a generated rule starts, in the full Cedar text, to the setting that
+            produced the rule.
+        patterns: maps a generated rule's ID to the asset pattern of the `[[assets]]` entry that produced the rule.
     """
 
     document: TomlDocument
@@ -244,7 +245,8 @@ def compile_entry_settings(
 
     Args:
         entries: the entries as they were read from the policy file.
-        assets: the same entries in their published form, before those settings are applied.
+        assets: the same entries, converted to the type that a published policy uses. Settings such as `mask` have not
+            been applied to them yet.
 
     Raises:
         `ConfigError`: if a setting is invalid. The message gives the line and the reason.
@@ -356,9 +358,10 @@ class _EntryCompiler:
         self._result.add_rule(setting, self._entry, (), f"when {{ {tests} }}\n")
 
     def _exempt_columns_from_drop(self, setting: EntrySetting) -> None:
-        """Prevent a policy entry from dropping the columns that a setting, such as `mask`, transforms.
+        """Make sure that the columns that a setting such as `mask` transforms are not also dropped.
 
-        Each column that would be dropped because of its class gets the class `plain` (not protected) instead.
+        If the policy's rules would drop such a column because of its class, the column is reclassified as `plain` (not
+        protected).
         """
         for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
@@ -380,10 +383,12 @@ class _EntryCompiler:
     def _require_classes_unused(
         self, setting: EntrySetting, classes: set[str], *, include_settings: bool
     ) -> None:
-        """Raise an error if a setting would remove a class from a column while a rule still relies on that class.
+        """Raise an error if a policy setting would reclassify a column whose current class a rule still relies on.
 
-        Two kinds of rules rely on a class: row filters that find their columns by the class, and rules that withhold
-        the class from only some uses.
+        A rule relies on a column class in either of these cases:
+
+        - The rule is a row filter that uses the class to find the columns to filter on.
+        - The rule withholds columns of that class in some situations but not in others.
         """
         filters = re.findall(
             rf"(?:{'|'.join(ROW_FILTERS)}) *\([^)]*\bclass *= *(\w+)", self._result.source_rules

@@ -140,9 +140,9 @@ def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
 
 
 def _list_awaited_members(newest: EpochState, ballots: BallotTracker) -> list[str]:
-    """List the members that a ballot (the nodes' vote on the next epoch) is still waiting for.
+    """List the members that have not yet taken part in a ballot, the nodes' vote on the next epoch.
 
-    These are the members that have not taken part yet. The list is empty if no member has taken part, or if a quorum
+    The list is empty if the ballot is not waiting for anyone, because either no member has taken part yet or a quorum
     already has.
     """
     absent = [member for member in newest.members if ballots.get_member_state(member).last < 0]

@@ -288,9 +288,10 @@ def find_node_certificate(
 
 
 def _find_reusable_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
-    """Return the file's certificate for `card` if it is valid for at least another 30 days, and otherwise `None`.
+    """Find a node certificate in a coalition file that can be reused for the node that `card` describes.
 
-    A certificate signed with a key that the organization has since removed is not valid.
+    Returns `None` unless the certificate is valid for at least another 30 days. A certificate can't be reused if its
+    organization has since removed the key that signed it.
     """
     certificate = find_node_certificate(file.records, card.node, card.node_key)
     signers = set(map(compute_key_id, file.get_member_keys(card.member)))
@@ -367,9 +368,9 @@ def list_signing_members(record: SignedRecord, *epochs: Epoch) -> list[str]:
 
 
 def list_missing_signers(file: CoalitionFile) -> tuple[str, ...]:
-    """Return the members that have not signed the draft epoch, or nothing once it has enough signatures.
+    """Return the members that have not signed the draft epoch, or an empty tuple if it has enough signatures.
 
-    If a quorum is enough, not all of the returned members need to sign.
+    Some drafts need only a quorum of signatures. For such a draft, not all of the returned members need to sign.
     """
     if file.draft is None:
         return ()
@@ -397,9 +398,10 @@ def _require_listed_key(file: CoalitionFile, identity: SigningIdentity, draft: S
 
 
 def _is_member_leaving(file: CoalitionFile, identity: SigningIdentity) -> bool:
-    """Check whether a coalition file's draft epoch removes the organization that `identity` signs for.
+    """Check whether a coalition file's draft epoch removes an organization from the coalition.
 
-    The latest epoch must list the key of `identity` for that organization.
+    `identity` is the organization's signing identity. The result is false if the latest epoch doesn't list that
+    identity's key for the organization.
     """
     if file.draft is None or not file.epochs:
         return False

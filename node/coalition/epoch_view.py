@@ -103,7 +103,8 @@ def _count_required_signatures(file: CoalitionFile) -> int:
 def _list_missing_required_signers(file: CoalitionFile) -> list[str]:
     """List the members whose signature on the draft epoch is mandatory and still missing.
 
-    Without ballots, every member's signature is mandatory. With ballots, only those of new and changed members are.
+    By default, every member must sign. If the coalition uses ballots, which let a quorum change the epoch, a signature
+    is mandatory only for the members that the draft adds or changes.
     """
     if file.draft is None or not file.epochs:
         return []

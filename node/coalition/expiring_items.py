@@ -109,11 +109,13 @@ def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> li
 
 
 def find_earliest_credential_expiries(core: CoalitionCore, now: int) -> dict[str, int]:
-    """Return when the first credential expires for each kind of holder: agent, automation, and person.
+    """Return the earliest credential expiry time for each kind of holder: agent, automation, and person.
 
-    Only credentials that need renewal count, including those that have already expired. The time is 0 if a kind of
-    holder has no such credential. A short-lived credential counts only once it is close to expiry, because it would
-    otherwise trigger an alert as soon as it is issued.
+    Only credentials that need renewal are considered, including those that have already expired. If a kind of holder
+    has no such credential, its time is 0.
+
+    A short-lived credential is ignored until it is close to expiry. Otherwise, it would trigger an expiry alert as soon
+    as it was issued.
     """
     kinds = {record.id.hex(): record.body.subject_kind for record in core.record_set.list_by_type(Credential)}
     ignored = read_expiry_dismissals(NodeDirectory(core.home)) if core.home is not None else frozenset[str]()
@@ -158,7 +160,8 @@ def find_expiring_items(
     Renewals and replacements are looked for only among `records`.
 
     Args:
-        names: the asset IDs to display, keyed by the digest by which a record's header refers to an asset or its code.
+        names: a lookup table from digest to asset ID, used for display. Records refer to an asset or its code only by
+            digest.
     """
     groups = defaultdict[object, list[AnyRecord]](list)
     for record in {record.id: record for record in records if compute_expiry_time(core, record)}.values():
@@ -199,8 +202,8 @@ def find_expiring_items(
 def compute_expiry_time(core: CoalitionCore, record: AnyRecord) -> int:
     """Return when a record expires, or 0 if it is not a renewable record.
 
-    If the record was signed under a credential, it expires no later than that credential, or any credential from which
-    that one was delegated.
+    A record that was signed under a credential expires no later than that credential. If the credential was delegated,
+    the earliest expiry in the delegation chain applies.
     """
     is_renewable = (
         isinstance(record.body, EXPIRING_RECORD_TYPES)
@@ -242,8 +245,13 @@ def _compute_renewal_key(record: AnyRecord) -> object:
 def _compute_warning_key(record: AnyRecord) -> object:
     """Return a key for grouping records, so that only the newest in each group triggers an expiry warning.
 
-    A node's certificates form one group, and so do the reference values or hardware endorsements of one type. The older
-    records in a group are obsolete, because they are for earlier keys or code.
+    The groups are:
+
+    - All certificates of one node.
+    - All reference values of one type.
+    - All hardware endorsements of one type.
+
+    The older records in a group are obsolete, because they are for earlier keys or code.
     """
     body = record.body
     if isinstance(body, NodeCertificate):
@@ -309,10 +317,11 @@ def _find_superseded_credentials(core: CoalitionCore, records: Iterable[AnyRecor
 def _is_superseded_by_later_review(
     core: CoalitionCore, last: AnyRecord, others: Sequence[AnyRecord], assets_by_subject: dict[bytes, str]
 ) -> bool:
-    """Check whether a signed code review or authorship statement (`last`) no longer needs to be renewed.
+    """Check whether later records make it unnecessary to renew a code review or declaration of authorship.
 
-    Only the part of the statement's code that is still in use matters. No renewal is needed if the same signer has
-    covered all of that part with statements that expire later.
+    The record to check, `last`, lists the digests of the code that it covers. Only the digests of code that is still in
+    use matter. Renewal is unnecessary if each of those digests also appears in a record that has the same signer and
+    expires later.
     """
     in_use, expiry, header = (
         assets_by_subject.keys() & last.header.subject,
@@ -335,11 +344,12 @@ def _was_deliberately_revoked(
 ) -> bool:
     """Check whether a record (`last`) should not be renewed because a related record was revoked.
 
-    Either of these revocations counts:
+    This is true in either of these cases:
 
-    - A newer renewal of `last` was revoked.
-    - After `last` expired, another record of the same holder was revoked, in any coalition. No one bothers to revoke a
-      record that has expired, so renewing `last` would restore the access that was meant to be revoked.
+    - `last` was already renewed, and the renewal was revoked.
+    - After `last` expired, another record of the same holder was revoked, in any coalition. Whoever revoked the
+      holder's access would have skipped `last`, because it had already expired. Renewing `last` would restore that
+      access.
     """
     if has_body_type(last, Offer):
         return False
@@ -472,10 +482,13 @@ _subjects_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[int, dict[bytes, s
 
 
 def _map_subjects_to_assets(core: CoalitionCore) -> dict[bytes, str]:
-    """Return asset IDs, keyed by the digests that release approvals and code reviews use to refer to them.
+    """Return a lookup table from digest to asset ID, for the digests in release approvals and code reviews.
 
-    These digests are called *subjects*, and records can be looked up by them. There is one for each asset whose copies
-    may need an approval, and one for each current code version of this organization's assets.
+    A digest by which a record refers to something is called a *subject*, and records can be looked up by subject. The
+    table has two kinds of subjects:
+
+    - One for each asset that may need an approval before it is copied to a partner.
+    - One for each current version of the code of this organization's assets.
     """
     period = core.clock.now() // SUBJECTS_CACHE_S
     if core in _subjects_cache and _subjects_cache[core][0] == period:
@@ -535,11 +548,11 @@ def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Obse
 
 
 def iter_expiring_consents(core: CoalitionCore, member: str) -> Iterator[ExpiringItem]:
-    """Yield an `ExpiringItem` for each consent that a member has given in advance to uses of its data.
+    """Yield an `ExpiringItem` for each of a member's standing consents, which allow uses of its data in advance.
 
-    These *standing consents* come from the member's latest owner policy, the record that contains its consent settings.
-    Short-lived consents are skipped. A consent's start time is the time of the first owner policy that contained it
-    with the same expiry.
+    A member publishes its consent settings in a record called an *owner policy*. The consents come from the latest such
+    record, and short-lived ones are skipped. Each item's start time is the time of the first owner policy that
+    contained the same consent with the same expiry.
     """
     policies = _list_owner_policies(core, member)
     if (

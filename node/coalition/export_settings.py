@@ -139,10 +139,10 @@ def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
-    """Return the IDs of the Cedar rules that a policy entry's export settings, such as `keep`, override.
+    """Return the IDs of the Cedar rules that are overridden by a policy entry's export settings, such as `keep`.
 
-    These are the rules that always drop a class of columns from the entry's assets. A rule that drops columns only in
-    some cases is never overridden.
+    A rule is overridden if it unconditionally drops a class of columns from the entry's assets. A rule that drops
+    columns only in some cases is never overridden.
     """
     effects = AssetProtections.from_rules(rules, entry, build_example_asset_ids(entry.pattern)[0], classes)
     dropping = {rule for name in effects.dropped for rule in effects.rules_by_class[name]}
@@ -150,7 +150,10 @@ def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]
 
 
 def _mark_columns_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
-    """Return a copy of a policy entry that classifies `names` as `personal`, even if `columns` lists them as plain."""
+    """Return a copy of a policy entry in which the given columns have the class `personal`.
+
+    This overrides any class, such as `plain`, that the entry's `columns` list assigns to them.
+    """
     personal = set(map(fold_case, names))
     columns = (
         ColumnClass(column.name, PERSONAL) if fold_case(column.name) in personal else column

@@ -311,9 +311,9 @@ def _build_release(entry: ReleaseEntry) -> Release:
 def _detect_critical_fields(
     parsed_file: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
-    """Detect which features a policy uses among those that older Comity versions don't support.
+    """Detect whether a policy uses fields that older Comity versions don't support.
 
-    The result maps each such policy field to a value that is truthy if the policy uses the field.
+    The result has one key for each such field. The value is truthy if the policy uses the field.
     """
     return {
         "closed": parsed_file.closed or any(entry.export for entry in assets),
@@ -388,8 +388,8 @@ def _compile_column_classes(
 ) -> tuple[ColumnClass, ...]:
     """Return the column classes for one policy entry.
 
-    The result combines the entry's own `column_classes` with those that the policy defines for the entry's data class.
-    Columns that the entry lists as `plain` (not protected) get no other class.
+    The result combines two sources: the entry's own `column_classes`, and the policy's `[column_classes.DATA_CLASS]`
+    tables for the entry's data class. Columns that the entry lists as `plain` (not protected) get no other class.
 
     Raises:
         `ConfigError`: if a listed column name would not work as intended, for example because it is an invalid

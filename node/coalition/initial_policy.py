@@ -160,9 +160,9 @@ class AssetProposal:
     def is_outgoing(self) -> bool:
         """Whether the proposed policy gives the asset the data class `outgoing`.
 
-        Likely exports get this class, with one exception under an open policy: an asset whose function returns no table
-        gets it only if a personal column was detected. The reason is that an open policy refuses an `outgoing` asset
-        that returns no table.
+        An asset normally gets this class if it is probably an export. However, an open policy refuses any `outgoing`
+        asset whose function returns no table. Under an open policy, such an asset therefore gets the class only if a
+        personal column was detected.
         """
         if self.is_closed:
             return bool(self.export_reason)
@@ -174,9 +174,10 @@ class AssetProposal:
         return self.has_known_columns and len(self.exposed_columns) == len(self.table.columns)
 
     def list_entry_personal_columns(self, listed_keys: frozenset[bytes]) -> list[str]:
-        """Return the personal columns that the asset's own policy entry must list.
+        """Return the personal columns that must be classified in the asset's own `[[assets]]` entry.
 
-        `listed_keys` are the hashes of the column names that are already classified for the asset's data class.
+        `listed_keys` contains the hashes of the column names that the policy already classifies for the asset's whole
+        data class.
         """
         if self.is_closed:
             return []
@@ -312,9 +313,11 @@ def _compute_listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]
 
 
 def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
-    """Format the `column_classes` section that lists the project's personal column names and the built-in ones.
+    """Format the `column_classes` section of a generated policy, which lists the columns that are `personal`.
 
-    The section applies to all assets if `is_closed` is set, and otherwise only to exports.
+    The section lists the personal column names that were found in the project, followed by Comity's default wildcards,
+    such as `*email`. In a closed policy, the section applies to all assets. In an open policy, it applies only to
+    exports.
     """
     project_names = "".join(
         f"    {quote_toml_string(name)},  # found in this project\n"
@@ -384,7 +387,11 @@ def _find_ancestors(
 
 
 def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) -> str:
-    """Return the start of a generated policy file. `scope` and `origin` appear only in its first comment."""
+    """Return the first lines of a generated policy file.
+
+    The opening comment states what the policy covers (`scope`, such as "project") and what generated the file
+    (`origin`). These two arguments affect nothing else.
+    """
     closed = _CLOSED_SECTION if is_closed else ""
     return _POLICY_HEADER.format(
         scope=scope, origin=origin, closed=closed, purpose=quote_toml_string(purpose)
@@ -498,8 +505,9 @@ def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> 
 
     Returns the text of the missing `[[assets]]` entries, and the text of any Cedar rule that those entries need.
 
-    A wildcard entry is enough for most assets. Possible exports and assets with personal columns need more: either
-    their own entry, or an entry that classifies their columns.
+    Most assets count as covered if any wildcard entry matches them. The exceptions are assets that may be exports or
+    that have personal columns. Each of those needs either its own entry, or a wildcard entry that classifies its
+    columns.
     """
     is_closed = bool(policy.closed)
     _, notable = generate_policy_files(tables, (), is_closed=is_closed)
@@ -558,13 +566,13 @@ def _format_basic_entry(path: str, data_class: str = "internal") -> str:
 
 
 def _list_folder_paths(written: Collection[str], external: Collection[str]) -> Iterator[str]:
-    """Yield the patterns for a generated policy's folder entries, where a folder is an asset key prefix.
+    """Yield the wildcard patterns that cover whole folders (asset key prefixes) in a generated policy.
 
     There is one pattern for each folder that looks like it contains exports, and one for each top-level folder. No
-    pattern matches an `external` asset, which is one that the project only reads.
+    pattern matches an asset in `external`, which lists the assets that the project only reads.
 
-    Internal folders get no patterns for their internal subfolders. If the user changes a folder's data class to
-    `outgoing`, the change therefore covers all assets in that folder.
+    A subfolder that doesn't look like it contains exports gets no pattern of its own. This way, if the user changes the
+    parent folder's data class to `outgoing`, the change covers the subfolder too.
     """
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}

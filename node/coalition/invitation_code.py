@@ -33,11 +33,11 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults
 
     Attributes:
         host_key: the public key with which the inviter's node authenticates network connections.
-        via_key: the corresponding key of a relay, if the invitee must connect through one. `addresses` then belong to
-            that relay.
+        via_key: the relay's public key for network connections, if the invitee must connect through a relay.
+        addresses: the addresses that the invitee connects to. They are the relay's addresses if `via_key` is set.
         fingerprint: the first bytes of the coalition's fingerprint. If the coalition doesn't exist yet, they are the
             first bytes of the inviter's key ID.
-        founder: the organization that the code is for, if the inviter specified the founding members.
+        founder: the invited organization. It is set only if the inviter listed the founding members of a new coalition.
     """
 
     host_key: Digest

@@ -158,11 +158,14 @@ _FILE_NAMES: Final[dict[type, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class InvitationFolder:
-    """The folder that stores one invitation's state, named after the invitee's public transport key.
+    """The folder that stores one invitation's state, named after the public key that the invitee connects with.
 
-    Each message type has its own file (see `_FILE_NAMES`). The node writes `Invitation`. The inviter's command writes
-    `Founders` and `InvitationOffer`, and holds the lock while it runs. The invitee's command writes `SignedDraftState`
-    in its own node directory.
+    Each message type has its own file (see `_FILE_NAMES`):
+
+    - The inviter's node writes `Invitation`.
+    - The inviter's CLI command writes `Founders` and `InvitationOffer`. The command holds the folder's lock while it
+      runs.
+    - The invitee's CLI command writes `SignedDraftState`, to a folder in the invitee's own node directory.
     """
 
     path: Path

@@ -69,10 +69,12 @@ class _InviteeTransport(Transport, InviteeServer, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class InvitingCoalition:
-    """The parts of a node that it needs in order to serve invitations through one coalition.
+    """The objects that a node needs in order to serve invitations over one coalition's network.
 
-    These are the coalition's service and network transport, and a callback, `addresses`, that returns every node's
-    addresses by node name.
+    Attributes:
+        service: the service that runs the coalition on this node.
+        transport: the coalition's network transport.
+        addresses: a callback that returns every node's addresses, keyed by node name.
     """
 
     service: CoalitionService
@@ -99,11 +101,12 @@ class InvitationServer:
                     self.nursery.start_soon(self._serve, bytes.fromhex(path.parent.name), invitation)
 
     async def open(self, key: bytes, until: int, coalition: str) -> InvitationResponse:
-        """Open an invitation, either at this node's address or through a connected member that acts as a relay.
+        """Start accepting an invitee's connections, at this node's address or through a member that acts as a relay.
 
         Raises:
-            `RequestRefusedError`: with the code `not_found` if no command is waiting for the invitation, or
-                `invitation_unreachable` if there is no usable route.
+            `RequestRefusedError`: with the code `not_found` if the `comity coalition invite` command that created the
+                invitation is not running, or `invitation_unreachable` if the invitee would have no way to reach this
+                node.
         """
         folder = InvitationFolder.from_key(self.home, key)
         if not folder.is_command_running or key in self._open_invitations:
@@ -274,9 +277,10 @@ class InvitationServer:
         return progress or InviterResponse("waiting", founders=founders)
 
     async def _get_draft_status(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
-        """Return the status of the draft epoch that was offered to the invitee.
+        """Return the status of the draft epoch that would admit an invitee to the coalition.
 
-        Return `None` if the inviter has not signed the draft, or if a different draft was chosen.
+        Return `None` if the inviter has not signed that draft, or if the coalition chose a different draft as its next
+        epoch.
         """
         offered_file = parse_coalition_file(offer.file)
         if offered_file.draft is None or offered_file.coalition is None:

@@ -113,7 +113,10 @@ def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMem
 
 
 def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
-    """List the coalitions of which the organization is still a member, or all of its coalitions if there are none."""
+    """List the coalitions of which the organization is still a member.
+
+    If the organization has left all of its coalitions, they are all listed instead.
+    """
     joined = list_memberships(home)
     active = filter_active_coalitions([membership.summary for membership in joined])
     return [membership for membership in joined if membership.summary in active]
@@ -122,10 +125,12 @@ def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
 def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
     """Resolve a coalition's name, as passed to `--coalition`, to the coalition's files and ID.
 
-    Returns the node directory scoped to that coalition, and the hex ID that selects the coalition in API requests.
+    Returns a `NodeDirectory` whose paths point to that coalition's files, and the hex ID that selects the coalition in
+    API requests.
 
-    An ambiguous or unknown name raises no error until one of the coalition's files is needed. This way,
-    `COMITY_COALITION` can specify a coalition that the command is only about to join.
+    If the name is ambiguous or unknown, the error is deferred until the caller needs one of the coalition's files. This
+    allows the `COMITY_COALITION` environment variable to specify a coalition that the node has not joined yet, but is
+    about to.
 
     Raises:
         `ConfigError`: for the same reasons as `list_memberships`.
@@ -164,9 +169,9 @@ def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDir
 
 
 def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
-    """Check whether a coalition can be stored in the place that a node directory has for its first coalition.
+    """Check whether a coalition's files can go in the location that a node uses for the first coalition it joins.
 
-    That place must be unused, or already contain the same coalition.
+    This is true if the location is unused, or if it already contains the same coalition.
     """
     try:
         return read_coalition_file(first.coalition).coalition == coalition

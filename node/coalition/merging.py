@@ -1,8 +1,10 @@
 """Implements `comity coalition merge`, which combines copies of a coalition file that members signed in parallel.
 
-Members don't have to pass a single draft from one to the next, because each can sign its own copy. The merged file
-contains everything from all copies, and is verified like any other coalition file. The order of the copies affects only
-the name in the file and the order of each member's nodes and addresses.
+With this command, each member can sign its own copy of a draft epoch, instead of passing a single file from member to
+member. The merged file contains everything from all copies, and is verified like any other coalition file.
+
+The order of the copies affects only two things: the coalition name, which is taken from the first copy, and the order
+of each member's nodes and addresses.
 """
 
 from __future__ import annotations
@@ -91,10 +93,10 @@ def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord
 def _merge_non_epoch_records(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
     """Merge the records, other than epochs, from several copies of a coalition file, removing duplicates.
 
-    A member that signs two copies creates two certificates for its node, with the same name and sequence number. They
-    are equivalent, but neither would be valid if the file contained both. Of any records that share a name and number,
-    only the one with the smallest ID is therefore kept. Records that have no name, such as votes on an epoch, can't
-    conflict in this way.
+    A member that signs two copies of the file creates two equivalent certificates for its node. The certificates have
+    the same name and sequence number, so neither would be valid if the merged file contained both. Therefore, when
+    records share a name and number, only the record with the smallest ID is kept. Records that have no name, such as
+    votes on an epoch, can't conflict in this way.
     """
     named_records: dict[tuple[str, str, str, int], SignedRecord] = {}
     unnamed_records: dict[bytes, SignedRecord] = {}

@@ -97,11 +97,13 @@ def check_policy_names(
 
 
 def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
-    """Return a warning for each policy pattern that would match a known asset but for one misspelled path segment.
+    """Warn about each policy pattern that would match a known asset if one misspelled path segment were corrected.
+
+    Each warning suggests the corrected path, but never a path that a policy already lists.
 
     Args:
         files: all policy files of an epoch.
-        assets: the fully qualified IDs of known assets. An asset that a policy already lists is never suggested.
+        assets: the fully qualified IDs of known assets.
     """
     # Index each segment of every known path and path prefix by the segments before and after it.
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
@@ -153,10 +155,10 @@ def _suggest_path(
 
 
 def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[FileWarning]:
-    """Return warnings about ineffective entries in an epoch's policies.
+    """Return warnings about policy entries that have no effect, for one epoch in a coalition file.
 
-    If `epoch` is omitted, check the file's draft or else its latest epoch, and also report members that can't reach
-    each other.
+    `epoch` defaults to the file's draft epoch, or to the latest epoch if there is no draft. If `epoch` is omitted,
+    members that can't reach each other are reported too.
     """
     warnings = [] if epoch else _check_member_connectivity(file)
     epoch = epoch or file.latest_epoch_or_draft
@@ -178,7 +180,7 @@ def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None)
 def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
     """Return warnings about members that can't reach each other.
 
-    If all nodes run on one machine, warn only when the membership changes.
+    If all nodes run on one machine, there are no warnings unless the draft epoch adds or removes a member.
     """
     members = (
         {member.id for member in decode_epoch(file.latest_epoch_or_draft).members}
@@ -196,9 +198,10 @@ def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
 
 
 def lint_epoch_rules(file: CoalitionFile) -> list[FileWarning]:
-    """Return `comity policy lint` warnings for the rules in a coalition file's draft, or else its latest epoch.
+    """Return `comity policy lint` warnings for the Cedar rules in a coalition file.
 
-    Members that sign have only the coalition file, so line and column numbers refer to the policy text inside it.
+    The draft epoch is checked, or the latest epoch if there is no draft. Line and column numbers refer to the policy
+    text embedded in the coalition file, because the members that sign a draft don't have the original policy files.
     """
     epoch = file.latest_epoch_or_draft
     if epoch is None:

@@ -168,7 +168,7 @@ def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
 
 
 def _compute_next_suites(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
-    """Return the signature suites that the next epoch needs for its members' keys.
+    """Return the signature algorithms (suites) that the next epoch must list in order to support its members' keys.
 
     Raises:
         `ConfigError`: if a partner's node may be running a Comity version that cannot verify one of the keys.
@@ -203,10 +203,15 @@ def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
 def _choose_next_ballot_key(
     entry: MemberEntry, before: Epoch, chosen_keys: Mapping[str, PublicKey]
 ) -> PublicKey:
-    """Choose the key with which a member will vote in ballots (votes on a new epoch) during the next epoch.
+    """Choose the ballot key to list for a member in the next epoch.
 
-    In order of preference, this is a key that the member has chosen, the member's current ballot key, or the key of its
-    first node. Only the member itself can choose a different key, because it must sign that change.
+    A member uses its ballot key to vote on new epochs. The first of these keys that exists is chosen:
+
+    1. A key that the member has requested.
+    2. The member's current ballot key.
+    3. The key of the member's first node.
+
+    No one else can change a member's ballot key, because the member must sign that change.
     """
     key = chosen_keys.get(entry.id, get_ballot_key(before, entry.id))
     if key is not None:
@@ -295,10 +300,10 @@ def draft_key_change(
 
 
 def update_card_key(current_file: CoalitionFile, newer_file: CoalitionFile, card: Card) -> Card:
-    """Return a node's card with its organization key replaced by the one in a newer coalition file.
+    """Return a node's card with its organization key updated to the key that a newer coalition file lists.
 
-    The replacement can be trusted because the organization signed the newer epoch with one of its previous keys. If the
-    card's key never belonged to the organization, the card is returned unchanged, and a later check rejects the card.
+    The new key can be trusted because the organization signed the newer epoch with one of its previous keys. If the key
+    on the card never belonged to the organization, the card is returned unchanged, so that a later check rejects it.
     """
     before, after = current_file.get_member_keys(card.member), newer_file.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:

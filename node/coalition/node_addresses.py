@@ -42,12 +42,14 @@ def select_addresses_to_store(listed: tuple[str, ...], published: tuple[str, ...
     """Choose which of a node's addresses to store in the coalition file.
 
     `listed` are the addresses that the file already has, and `published` are those that the node has announced. The
-    listed addresses are kept, with two exceptions:
+    result is normally `listed`, with two exceptions:
 
-    - If the node has withdrawn its published addresses, no addresses are stored.
-    - If only the published addresses include a non-loopback address, they are added in front of the listed ones.
+    - If the node has withdrawn its published addresses, the result is empty.
+    - If `listed` has only loopback addresses and `published` has a non-loopback address, the result is `published`
+      followed by `listed`.
 
-    When an epoch is drafted, the stored addresses determine which nodes are considered able to reach each other.
+    The choice matters when an epoch is drafted, because Comity uses the stored addresses to check which nodes can reach
+    each other.
     """
     if published is None:
         return listed

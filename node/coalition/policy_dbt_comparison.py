@@ -1,7 +1,7 @@
 """Implements `comity policy lint --dbt`, which compares a policy with a dbt project.
 
-The data classes, contracts, types, and names that the project declares help to find policy entries that are missing or
-out of date. These declarations never lower a class that the policy assigns.
+To find policy entries that are missing or out of date, this module reads what the dbt project declares: data classes,
+contracts, types, and names. A declaration in dbt never weakens the classification that the policy assigns.
 """
 
 from __future__ import annotations
@@ -88,12 +88,13 @@ def compare_with_dbt(
     """Compare a policy's asset entries with the tables of a dbt project.
 
     Args:
-        member: the organization that owns the project. If it is `None`, the member domains in patterns are ignored.
+        member: the organization that owns the project. If it is `None`, the organization prefix of each asset pattern
+            is ignored.
 
     Returns:
-        Two lists. The first has a warning for each difference, which includes `model` (dbt's unique ID) and
-            `model_column` (possibly empty). The second has the policy patterns that match nothing in the project but
-            got no warning. Those patterns are probably for assets that are created without dbt.
+        A list of warnings and a list of unused patterns. There is one warning for each difference. Each warning
+            includes `model` (dbt's unique ID) and `model_column` (possibly empty). An unused pattern matches nothing in
+            the project, but gets no warning because it is probably for assets that are created without dbt.
 
     Raises:
         `ConfigError`: if the policy can't be read, or the project's `meta.comity` declares anything other than a data
@@ -231,7 +232,8 @@ def _find_group_size_problems(
     - A rule counts rows instead of people, although a column seems to identify people. This case is checked only if the
       table's policy entry classifies no columns.
 
-    Columns that the policy lists are skipped, because `comity policy lint` already warns about them.
+    Columns that are named in the policy are skipped, because the general checks in `comity policy lint` already cover
+    them.
     """
     known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:

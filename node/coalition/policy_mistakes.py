@@ -209,9 +209,10 @@ def _require_column_not_dropped(
 ) -> None:
     """Reject a `mask`, `pseudonymize`, or `generalize` setting for a column that would be dropped anyway.
 
-    This happens when the column inherits a class from an upstream asset, and the rules drop that class. An asset's
-    inputs are known only once it has a version. If none of the entry's assets has a version yet, the assets of any
-    policy entry are assumed to be upstream.
+    A column is dropped anyway if it inherits a class from an upstream asset, and the rules drop that class.
+
+    Comity learns which assets are upstream only when an asset is first written. If no asset that the setting applies to
+    has been written yet, this check assumes that any asset in the policy could be upstream.
     """
     entries = source.policy.list_entries()
     entry = entries[setting.position]

@@ -71,7 +71,11 @@ class ProjectComparison:
         yield from self._find_undecided_columns()
 
     def list_unused_patterns(self) -> list[str]:
-        """List the patterns that match no asset in the project, but get no warning because they protect nothing."""
+        """List the policy's harmless unused patterns.
+
+        These patterns match no asset in the project. They cause no warning, because their policy entries wouldn't
+        protect any data.
+        """
         unused = (
             entry
             for position, entry in self._stale_entries.items()

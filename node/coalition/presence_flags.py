@@ -1,7 +1,8 @@
-"""Recognizes boolean columns such as `has_email`, which a wildcard such as `*email` classifies as personal.
+"""Recognizes boolean flag columns such as `has_email`, which a wildcard like `*email` wrongly marks as personal.
 
-Voting nodes see only column names, so these columns must be listed under `plain` in the policy. `comity policy review`
-knows the column types and can propose that setting.
+To exempt such a column, the policy must list it under `plain` (not personal data). The nodes that vote on a step can't
+exempt the column automatically, because they see its name but not its type. `comity policy review` knows the column
+types, so it can propose the `plain` setting.
 """
 
 from __future__ import annotations

@@ -112,8 +112,10 @@ class AssetProtections:
     Attributes:
         dropped: the column classes that the policy's rules always drop.
         obligations: the obligations that always apply. An obligation that replaces values appears once per column.
-        conditional: the IDs of the other `forbid` rules that can apply, keyed by the rule's content as JSON.
-        rules_by_class: the IDs of all `forbid` rules that can apply to a column, keyed by column class.
+        conditional: the `forbid` rules that apply only in some cases. Maps each rule's content, as JSON, to the rule's
+            ID.
+        rules_by_class: maps each column class to the IDs of all `forbid` rules that can apply to a column of that
+            class.
     """
 
     entry: AssetRule
@@ -213,9 +215,10 @@ class AssetProtections:
         return None if export is None or export.any_column else export.columns
 
     def _describe_lost_export_protections(self, other: AssetProtections) -> Iterator[str]:
-        """Yield a phrase for each export protection that `other` lacks.
+        """Yield a phrase for each export protection that an asset has now but would lose under another policy.
 
-        The export protections are the allowlist, the checks for personal columns, and the PII scan of values.
+        `other` contains the asset's protections under that policy. The export protections are the allowlist, the checks
+        for personal columns, and the PII scan of values.
         """
         export, weaker = self.entry.export, other.entry.export
         if export is None:
@@ -442,10 +445,11 @@ class PolicyComparison:
         }
 
     def list_inherited_protections(self, inherited: set[str], asset: str) -> list[str]:
-        """List the protections that an asset gains when more of its columns inherit classes from upstream.
+        """List the protections that an asset gains because a new policy classifies more columns upstream of it.
 
-        `inherited` contains those classes. The result is empty if the asset's policy entry has an explicit `columns`
-        list, because the columns in that list don't inherit classes.
+        `inherited` contains the classes that the asset's columns would inherit as a result. The list is empty if the
+        asset's policy entry has an explicit `columns` setting, because columns that are listed there don't inherit
+        classes.
         """
         entry = self.after.find_entry(asset) if inherited else None
         if entry is None or entry.columns:
@@ -506,8 +510,8 @@ def _has_no_wider_releases(
 ) -> bool:
     """Check that a new policy doesn't make it easier than the old one to release an asset to partners.
 
-    Each release in the new policy must either be unchanged, or be at least as strict as all of the old releases to the
-    same member.
+    The check compares the policies' `[[releases]]` entries. Each new or changed entry must be at least as strict as
+    every old entry for the same recipient.
     """
     before = _get_releases(old, old_entry)
     for member, approvals, each_version in _get_releases(new, new_entry) - before:

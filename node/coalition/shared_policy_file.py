@@ -1,10 +1,10 @@
 """Creates or updates a member's local copy of a shared `policy.toml`, so that it matches the active policy.
 
-Members exchange compiled policies, not source files. A new member therefore has no policy file, and a member's file
-becomes outdated when a partner changes a column list, such as `keep`.
+Members exchange compiled policies, not source files. A new member therefore has no policy file, and an existing
+member's file becomes outdated when a partner changes a column list, such as `keep`.
 
-Only two parts of a file can be regenerated: the initial rules that `comity coalition invite` generates, and the
-settings that `comity policy review` writes.
+A policy file can't be fully recovered from the compiled policy. This module can regenerate only the initial rules from
+`comity coalition invite`, and the column lists that `comity policy review` writes.
 """
 
 from __future__ import annotations

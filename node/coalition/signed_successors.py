@@ -1,12 +1,14 @@
 """Prevents signing two drafts of the same epoch, and withdraws a signature for `coalition sign --undo`.
 
 If all members signed two different drafts of the next epoch, the coalition would split into two coalitions with the
-same name. A draft needs every existing member's signature, so the split is prevented as long as one member signs only
-one of the drafts. To enforce this, a file in the node directory tracks which draft of each epoch was signed from that
-directory. None of this applies if the nodes choose the epoch in a ballot.
+same name. A draft needs every existing member's signature, so the split can't happen if at least one member refuses to
+sign a second draft. Each node directory therefore has a file that records which draft of each epoch was signed there.
 
-A member may still replace a draft that it created itself. This is safe because each of the other members signs at most
-one of the two drafts (docs/spec/epochs.md section 5).
+There are two exceptions:
+
+- If the nodes choose the next epoch by voting on it (a ballot), members may sign several drafts.
+- A member may replace a draft that it created itself. This is safe because each of the other members signs at most one
+  of the two drafts (docs/spec/epochs.md section 5).
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ class SignedDraftEntry(msgspec.Struct, frozen=True):
 
     Attributes:
         draft: the draft's ID.
-        drafter: the member that the draft specifies as its author.
-        here: whether a command created the draft in this node directory. `drafter` doesn't prove this, because anyone
-            can create a draft that specifies this member as its author. The draft counts as signed either way.
+        drafter: the member that the draft claims as its author. Anyone can create a draft that claims any author.
+        here: whether the draft was really created by a command in this node directory, which `drafter` can't prove. The
+            draft counts as signed even if `here` is false.
         files: the files that the signature was written to.
         sent: whether the signature was submitted to the node, which forwards it to other members.
     """
@@ -68,15 +70,16 @@ def record_signed_draft(
 ) -> bool:
     """Save to disk which draft epoch is about to be signed, and refuse a second draft of the same epoch.
 
-    Call this function before the signature is written or sent anywhere. Nothing is saved or refused in these cases:
+    Call this function before the signature is written or sent anywhere. The function does nothing in these cases:
 
     - There is no draft.
     - The draft is the coalition's first epoch.
-    - The nodes will choose the epoch in a ballot, in which case members may sign several drafts.
+    - The nodes will choose the epoch by voting on it (a ballot), in which case members may sign several drafts.
 
     Args:
-        drafted_now: whether the current command created the draft. Only such a draft may replace one that was created
-            earlier in this node directory. A draft that was read from a file never may, regardless of its author.
+        drafted_now: whether the current command created the draft. If so, the draft may replace an earlier draft that
+            was also created in this node directory. A draft that was read from a file can never replace another,
+            regardless of its author.
         file: the file that the signature will be written to.
 
     Returns:
@@ -84,7 +87,7 @@ def record_signed_draft(
 
     Raises:
         `ConfigError`: if a different draft of the same epoch was already signed from this node directory, if another
-            member has already proposed its own draft, or if the tracking file can't be written.
+            member has already proposed its own draft, or if the draft's ID can't be saved.
     """
     previous_epoch = decode_epoch(draft).previous if draft is not None else None
     if draft is None or previous_epoch is None or requires_ballot(draft):

@@ -53,13 +53,13 @@ def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
 def find_unclassified_columns(
     classified: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
 ) -> Iterator[ClassificationGap]:
-    """Yield a notice about those of an asset's unclassified columns that probably need a class.
+    """Yield a notice that lists an asset's unclassified columns that probably need a class.
 
-    A column is reported if its name looks personal, or if the policy classifies a column with the same name elsewhere.
+    A column is listed if its name looks personal, or if the policy classifies a column with the same name elsewhere.
 
     Args:
-        contacts: additional unclassified columns to report because of their values. Each is mapped to the kind of
-            contact data, such as email addresses, that a step has seen in it.
+        contacts: additional columns to list, because a step has seen contact data in their values. Maps each column
+            name to the kind of data, such as email addresses.
     """
     detected = detect_personal_columns(asset, columns)
     reasons = {

@@ -29,9 +29,10 @@ async def fetch_statement_field(service: CoalitionService, intent: bytes) -> Any
 
 
 async def _fetch_sql_statement(service: CoalitionService, intent: bytes) -> SqlStatement | None:
-    """Fetch the agent's SQL statement whose digest matches an intent's code digest.
+    """Fetch the SQL statement that an AI agent's intent requests permission to run.
 
-    Returns `None` if there is no such statement, or if the requester's node doesn't provide it.
+    The statement's digest must match the code digest in the intent. Returns `None` if there is no such statement, or if
+    the requester's node doesn't provide it.
     """
     core = service.core
     intent_record = await service.call(lambda: core.record_set.get(intent, Intent))

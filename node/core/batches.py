@@ -1,6 +1,8 @@
-"""Splits records into frames for sending and small batches for admission, and skips records that crash admission.
+"""Splits lists of records into network frames for sending, and into small batches for verification.
 
-To admit a record is to verify it and add it to the node's record set. Other pending calls can run between the batches.
+Verifying a record and adding it to the node's known records is called *admitting* it. Admitting records in small
+batches lets the node handle other pending calls in between. A record that causes a crash while it is being admitted is
+skipped.
 """
 
 from __future__ import annotations

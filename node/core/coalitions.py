@@ -124,7 +124,10 @@ class BaseCore(ABC):
 
     @property
     def is_disk_reverted(self) -> bool:
-        """Whether any of this node's logs shows that its disk, which all its coalitions share, was reverted."""
+        """Whether the node's disk was reverted to an earlier state.
+
+        All of the node's coalitions share the disk, so it is enough for the log of any one coalition to show this.
+        """
         return self.was_disk_reverted or any(core.log.is_disk_reverted for core in self.coalitions)
 
     def require_can_sign(self) -> None:
@@ -236,14 +239,17 @@ class CoreRegistry(Generic[C]):
         return [other for other in self._cores if other.coalition != core.coalition]
 
     def list_cores_with_replacement(self, core: C) -> list[C]:
-        """List the core (per-coalition state) of every coalition, using the given `core` for its own coalition.
+        """List the core (per-coalition state) of every coalition, with `core` substituted for its original.
 
-        This lets a caller that works on a copy of a core see that copy instead of the original.
+        A caller that works on a copy of a core uses this method to get a list that contains the copy.
         """
         return [core if other.coalition == core.coalition else other for other in self._cores]
 
     def list_active_cores(self) -> list[C]:
-        """List the cores of the coalitions that the organization still belongs to, or all cores if there are none."""
+        """List the core (per-coalition state) of each coalition that the organization still belongs to.
+
+        If the organization has left all of its coalitions, all cores are listed instead.
+        """
         if not self.has_multiple:
             return self._cores
         return [core for core in self._cores if self.get_membership_status(core) == "member"] or self._cores
@@ -267,7 +273,10 @@ class CoreRegistry(Generic[C]):
         )
 
     def has_unconfirmed_dismissal(self, core: C) -> bool:
-        """Check whether another member removed this organization from a coalition, and no one here has confirmed it."""
+        """Check whether another member removed this organization from a coalition, and the removal is unconfirmed.
+
+        The removal is confirmed once this organization marks the coalition as left on its own node.
+        """
         member, epochs = core.identity.member, list(core.record_set.epochs.values())
         if self.get_membership_status(core) != "left" or core.has_left():
             return False

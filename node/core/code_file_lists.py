@@ -26,9 +26,10 @@ Previews submit many versions, so the versions that have a review or authorship 
 
 
 def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
-    """Return the lists of source files that make up each asset's code, keyed by asset and then by list digest.
+    """Return the lists of source files that make up each asset's code, as `{asset: {list digest: list}}`.
 
-    The lists come from a request's source manifest, whose digests the caller must already have validated.
+    `sources` is the manifest of source files that was sent with a request to the node. The caller must already have
+    validated the digests in that manifest.
     """
 
     @cache
@@ -44,11 +45,11 @@ def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
 
 
 def store_file_lists(core: BaseCore, sources: SourceManifest, assets: Mapping[str, str]) -> None:
-    """Store the lists of source files for each version of an asset's code that the node has not seen before.
+    """Store the lists of source files that make up assets' code, skipping code versions that the node already has.
 
     Args:
-        sources: the source manifest from a request, which contains the lists.
-        assets: the assets whose lists to store. Each name, as spelled in the manifest, maps to the asset's full ID.
+        sources: the manifest of source files that was sent with a request to the node. It contains the lists.
+        assets: the assets whose lists to store. Maps each asset's name in the manifest to its full ID.
     """
     store, digests = core.store, sources.compute_digests(assets)
     new = [

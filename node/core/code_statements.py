@@ -40,8 +40,8 @@ def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
 def _build_statement_index_key(assets: str) -> bytes:
     """Build the key under which the store indexes the code reviews and authorship records for an asset pattern.
 
-    The same index also contains the IDs that record headers refer to (their *subjects*). This key is deliberately
-    longer than any subject, so that an audit report doesn't mistake it for tampering with the store.
+    The other keys in the same index are IDs taken from record headers. This key is deliberately longer than any such
+    ID. Otherwise, an audit report could mistake the index entry for a sign that someone tampered with the store.
     """
     return b"code" + sha256(f"statements about code {assets}".encode())
 
@@ -83,10 +83,10 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
 def send_missing_code_statements(
     core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]
 ) -> None:
-    """If this node's vote on an intent requires a code review, send the requester the reviews that it may lack.
+    """Send an intent's requester the code reviews that it may lack, if this node's vote demands a code review.
 
-    These are the reviews of the intent's code that were not attached to the vote request. Declarations of authorship
-    for the same code are sent too.
+    This node sends the reviews that it has for the intent's code, except those that the requester attached to its vote
+    request. Declarations of authorship for the same code are sent too.
     """
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
         attached_ids = {record.id for record in attached}

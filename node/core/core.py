@@ -129,9 +129,10 @@ REFUSALS_MAX: Final = 256
 
 
 class RecentChallenges:
-    """The attestation challenges that are shared by all steps that start within a few seconds of each other.
+    """The most recent attestation challenges, cached so that steps that start seconds apart can share them.
 
-    Sharing is safe because evidence is also bound to its intent.
+    A challenge is another member's random nonce, which a step includes in its attestation evidence to prove that the
+    evidence is fresh. Sharing challenges is safe because each step's evidence is also bound to that step's intent.
     """
 
     def __init__(self) -> None:
@@ -237,7 +238,7 @@ class CoalitionCore(BaseCore):
         self.shares_revision = secrets.token_bytes(32)
 
     def _load_governance_records(self) -> None:
-        """Load the stored governance records, verifying only those that have not been verified before."""
+        """Load the stored governance records, such as policies and credentials, and verify any that are unverified."""
         with pause_gc():
             self.record_set.register_stored_headers(self._verified_feed.load_verified_headers())
             for page in self._verified_feed.iter_unverified_pages():
@@ -338,14 +339,14 @@ class CoalitionCore(BaseCore):
         return outgoing
 
     def _publish_pending_records(self) -> None:
-        """Sign and publish the records that have become due since the last call.
+        """Sign and publish any records that this node is due to issue.
 
         There are three kinds:
 
         - Proofs that a member has signed two contradictory records.
-        - Acknowledgments of revocations that the node has received and already written to disk. If a peer's records are
-          stored in batches, one acknowledgment after the last batch covers all batches.
-        - Records about invalidated versions, a few at a time.
+        - Acknowledgments that this node has received a revocation and written it to disk. While a peer's records are
+          being stored in batches, the acknowledgment is delayed until after the last batch.
+        - Records about invalidated versions. Each call publishes only a few of these.
         """
         signing_identity, now = self.identity.signing_identity, self.clock.now()
         pending = (
@@ -439,10 +440,13 @@ class CoalitionCore(BaseCore):
             self.dispatch_requester_event(VoterAbstained(member, vote_request, "answer_unreadable"))
 
     def decode_page_and_accept_epochs(self, payload: bytes) -> PageFrame:
-        """Decode one page of a peer's governance records, accept the epochs in it, and return the page.
+        """Decode and return one page of a peer's governance records, after storing any valid new epochs in the page.
+
+        Governance records are records such as credentials and policies.
 
         Raises:
-            `DecodeError`: if the payload is not a page, or if too many earlier epochs have not started yet.
+            `DecodeError`: if the payload is not a page. Also raised if the page has a new epoch, but the node has
+                already stored the maximum number of epochs that start in the future.
         """
         page = decode_response(payload)
         if not isinstance(page, PageFrame):
@@ -536,10 +540,10 @@ class CoalitionCore(BaseCore):
         """Verify and store records, update the affected partitions' latest versions, and recheck deferred intents.
 
         Args:
-            durable: whether the records must be on disk when this method returns. Revocations and other records that
-                count against an earlier record are always written to disk immediately.
-            notify: whether to recheck deferred intents immediately. Otherwise, `notify_requester_of_new_records` does
-                so later.
+            durable: whether the records must be on disk when this method returns. Records that undermine an earlier
+                record, such as revocations, are always written to disk immediately.
+            notify: whether to recheck deferred intents immediately. If false, they are rechecked by a later call to
+                `notify_requester_of_new_records`.
         """
         offered = list(records)
         for draft in (record for record in offered if record.header.kind == "epoch"):
@@ -610,7 +614,9 @@ class CoalitionCore(BaseCore):
         own: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
-        """Store records and immediately send them to other members. Anti-entropy sync delivers any that are missed.
+        """Store records and immediately send them to other members.
+
+        A member that misses a record receives it later, when the nodes synchronize in the background.
 
         Args:
             members: the members to send the records to, or `None` for all members.
@@ -636,10 +642,14 @@ class CoalitionCore(BaseCore):
             self.outbox.append(VouchersNeeded())
 
     def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:
-        """Store the records produced while collecting votes on an intent, and return whether all are usable.
+        """Store the records that were produced while this node collected votes on one of its intents.
 
-        This node's own records go into its logs, and other members' votes are stored outside the logs. A vote request
-        is unusable if the store already has a different request with the same intent and timestamp.
+        This node's own records are appended to its logs. Other members' votes are stored too, but not added to the
+        logs.
+
+        Returns:
+            `False` if one of the records is a vote request that conflicts with a stored one, and otherwise `True`. Two
+                different vote requests conflict if they have the same intent and timestamp.
         """
         usable = True
         own: list[SignedRecord] = []

@@ -54,7 +54,7 @@ def list_node_certificates(core: CoalitionCore, node: str | None = None) -> list
 
 
 def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCertificate]:
-    """List a node's certificates whose keys may currently sign and cosign."""
+    """List a node's currently valid certificates, which specify the keys that the node may sign and cosign with."""
     valid = list_valid_certificates(core.record_set, core.clock.now())
     return [record.body for record in valid if record.body.node == node]
 
@@ -91,10 +91,10 @@ def list_cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
 
 
 def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
-    """Act as a witness for another node by cosigning the new checkpoint of that node's log.
+    """Act as a witness for a peer node by cosigning the new checkpoint of the peer's log.
 
-    The checkpoint is cosigned only if it extends the previous one. The response also lists the other node's checkpoints
-    that this node has stored.
+    The checkpoint is cosigned only if it extends the previous checkpoint of that log. The response also lists the
+    peer's checkpoints that this node has stored.
 
     Raises:
         `DecodeError`: if the request is malformed.
@@ -125,8 +125,8 @@ def _find_last_cosigned_checkpoint(
 ) -> SignedCheckpoint | None:
     """Given a new checkpoint, return the latest checkpoint that this node has cosigned for the same log, or `None`.
 
-    The search covers the checkpoints from every node of the member that owns the log, because a member can copy a
-    node's key to a second node.
+    The same log could be presented by several nodes, because a member can copy one node's key to another. The search
+    therefore covers all nodes of the log's owner.
     """
     nodes = {
         other.node

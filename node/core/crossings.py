@@ -27,9 +27,10 @@ def load_intent_state(core: BaseCore, intent: bytes) -> IntentState:
 
 
 def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
-    """List all intents of the same step as `intent`, starting with the first, each paired with its coalition's core.
+    """Given one of a step's intents, list all of that step's intents, starting with the step's first intent.
 
-    A step has one intent in each coalition that decides on it.
+    A step has one intent in each coalition that votes on the step. Each item is a pair of the coalition's core (the
+    object that manages its records) and the intent's ID.
     """
     if not core.coalitions.has_multiple:
         # With one coalition there can be no linked intents, so each request saves a read from the store.
@@ -76,14 +77,15 @@ def iter_cross_coalition_inputs(
 
 
 def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """Detect whether the node has lost track of the inputs that a version read from other coalitions.
+    """Detect whether the node can no longer tell which inputs a version read from other coalitions.
 
-    The version's intent refers to such inputs by an opaque ID, called an *origin*. Restoring a backup or pruning the
-    store can lose the mapping from origins to input versions. Only this organization's versions are checked.
+    The version's intent refers to each such input by an opaque ID, called an *origin*. The node stores a mapping from
+    origins to input versions, but restoring a backup or pruning the store can lose that mapping. Only this
+    organization's versions are checked.
 
     Returns:
-        `None` if nothing was lost, and otherwise the origin that can no longer be resolved. The result is empty bytes
-            if there are several such origins, or if the intent itself is gone.
+        `None` if nothing was lost. The lost origin, if there is exactly one. `b""` if several origins were lost, or if
+            the intent itself is gone.
     """
     if version.member == core.identity.member and core.record_set.get(version.body.intent) is None:
         return b""
@@ -94,10 +96,13 @@ def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationReco
 
 
 def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """Return the ID of a table's previous version, if rows from that version may remain in the new `version`.
+    """Return the ID of a table's previous version, if the write that created `version` may have kept older rows.
 
-    The result is `None` if no rows can remain, if another organization wrote `version`, or if no filter list was
-    applied to its data.
+    The result is `None` in any of these cases:
+
+    - The write can't have kept any rows of the previous version.
+    - Another organization wrote `version`.
+    - No filter list was applied to the data in `version`.
     """
     may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(
         OLDER_ROWS_SUFFIX

@@ -68,11 +68,11 @@ def advance_feed_cursor(core: CoalitionCore, peer: str, page: PageFrame) -> bool
 
 
 def finish_pull_round(core: CoalitionCore, member: str, page: PageFrame) -> None:
-    """Note whether this node has caught up with a member, after reading the last page of that member's records.
+    """Record whether this node has caught up with a member, after pulling the last page of that member's records.
 
-    The node has caught up unless the page's position is 0. A member sends such a page, which contains only epochs, if
-    it considers this organization to have left the coalition. If this organization is admitted again, the node must
-    first read the records that were left out.
+    The node has normally caught up at this point. The exception is a page whose `position` field is 0. A member sends
+    such a page if it believes that this organization has left the coalition, and the page omits all records except
+    epochs. If this organization rejoins, the node must pull the omitted records before it counts as caught up.
     """
     if page.position:
         core.voter.mark_synced(member)

@@ -45,10 +45,10 @@ Partitions: TypeAlias = str | Collection[str] | None
 
 
 def iter_new_heads(record_set: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
-    """Yield a `Head`, which marks a partition's latest version, for each version that new records complete.
+    """Yield a `Head`, which marks a partition's latest version, for each version that has just become complete.
 
-    A version is complete once the node has its materialization record, its permit, and its intent, in whichever order
-    they arrive.
+    A version is complete once the node has three records: its materialization record, its permit, and its intent. These
+    can arrive in any order. `arrived` contains the records that the node has just received.
     """
     seen: set[bytes] = set()
     for record in arrived:
@@ -93,11 +93,12 @@ def list_effective_heads(
 ) -> list[Head]:
     """List the latest version of each of an asset's partitions, as seen by a step in the given environment.
 
-    Versions that were rolled back are ignored. Outside production, the result depends on the kind of environment:
+    Versions that were rolled back are ignored. Outside production, there are two cases:
 
-    - A preview sees its own versions, and falls back to production for the partitions that it has not written.
-    - A step in a lower-impact execution mode, such as a sampled run, sees either that mode's version or the production
-      version, whichever is newer (see `comity.protocol.decision_inputs.execution_modes`).
+    - A step in a preview sees the preview's own versions. For partitions that the preview has not written, the step
+      sees the production version.
+    - A step in a trial execution mode, such as a sampled run, sees the newer of two versions: the latest one written in
+      that mode, and the latest one in production (see `comity.protocol.decision_inputs.execution_modes`).
     """
     newest = {head.partition: head for head in list_environment_heads(core, asset, partition, PRODUCTION)}
     if realm != PRODUCTION:
@@ -162,11 +163,11 @@ def _is_preview_closed(record_set: RecordSet, version: bytes) -> bool:
 
 
 def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
-    """Return the IDs of the versions that an asset's next write in an environment would follow, keyed by partition.
+    """Return the IDs of the versions that precede an asset's next write in an environment, keyed by partition.
 
-    An intent lists these IDs in its `previous` fields. Normally, the write replaces those versions. In a lower-impact
-    execution mode, such as a sampled run, the IDs are those of the production versions, and the write doesn't replace
-    them.
+    The write's intent lists these IDs in its `previous` fields. Normally, they are the environment's latest versions,
+    which the write replaces. For a trial execution mode, such as a sampled run, they are the latest production
+    versions, which the write doesn't replace.
     """
     target_realm = PRODUCTION if realm in ISOLATED_ENVIRONMENTS else realm
     return {
@@ -243,9 +244,10 @@ def _can_be_head(
 
 
 def _includes_version_slot(group: PartitionGroup, body: MaterializationRecord) -> bool:
-    """Check whether a group of an intent's outputs includes the version that a materialization record describes.
+    """Check whether an intent's output `group` includes the version that a materialization record describes.
 
-    The asset, partition, and version number must all match.
+    A group lists the partitions of one asset that the step will write. The asset, partition, and version number must
+    all match.
     """
     if group.asset != body.asset:
         return False
