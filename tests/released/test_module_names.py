@@ -98,7 +98,8 @@ def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
 
 def test_client_types_in_the_released_python_reference_are_importable() -> None:
     # Programs need these types to call `NodeClient`, although the package's `__all__` doesn't list them all.
-    section = git("show", "ff3d8104:docs/reference/python.md").partition("### `NodeClient`")[2]
+    page = git("show", "ff3d8104:docs/reference/python.md")
+    section = page.partition("### `NodeClient`")[2].partition("\n## ")[0]
     reference = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`\n]+`", section))))
     if not reference:
         pytest.skip("the history has no ff3d8104")

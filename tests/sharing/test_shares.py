@@ -144,7 +144,7 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
     with monkeypatch.context() as patch:
         stolen = FileRangeRequest(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
         patch.setattr(
-            fetches, "build_file_request", lambda *arguments: request(*arguments)._replace(ask=stolen)
+            fetches, "build_file_request", lambda *arguments: request(*arguments)._replace(message=stolen)
         )
         with pytest.raises(NodeError, match="a different member"):
             share_client.fetch_file_range(south.bridge, FetchRangeRequest(own.intent, [version]))

@@ -280,7 +280,7 @@ async def test_events_are_queued_in_store_while_endpoint_is_down(place: Path) ->
 async def test_rejected_event_does_not_block_later_events(
     place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"{SENDER}.REFUSALS_MAX", 3)
+    monkeypatch.setattr(f"{SENDER}.REJECTIONS_MAX", 3)
     with run_receiver(503, 503, 503, *statuses) as endpoint:
         async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             await publish_automation_credential(houses[NORTH])
