@@ -72,9 +72,9 @@ class SigningIdentity:
     def create_presalted_record(
         self, kind: str, body: CanonicalStruct, at: int, *, name: str = "", number: int = 0
     ) -> SignedRecord:
-        """Sign a record, keeping the salt that its body already has.
+        """Sign a record without generating a new salt (the unpredictable value in the body's `salt` field).
 
-        Use this when an epoch already references the body's digest, which a new salt would change.
+        A new salt would change the body's digest, so use this method when an epoch already references that digest.
         """
         header = self._build_header(kind, at, PRODUCTION, name, number)
         return self._sign_record(header, encode(body))

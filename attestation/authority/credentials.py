@@ -54,9 +54,9 @@ class CredentialChain:
 
     @property
     def keys(self) -> frozenset[bytes]:
-        """The key IDs of the chain's subject and of everyone who delegated to that subject.
+        """The key IDs of the acting credential's holder and of everyone who delegated to that holder.
 
-        A key that appears under two names still belongs to a single holder.
+        Use these IDs to recognize one holder who uses the same key under two names.
         """
         return frozenset(compute_key_id(link.body.key) for link in self.links)
 
@@ -218,13 +218,14 @@ def find_launch_ticket(
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
     """Return the launch ticket that covers an intent, or a reason to defer or refuse if no ticket does.
 
-    Return `None` if no ticket is required, which is the case for an `automation` credential that is held by the node's
-    own key. Every other requester must sign a ticket with their own key.
+    Return `None` if the node's own key holds the requester's `automation` credential, because no ticket is then
+    required. Every other requester must sign a ticket with their own key.
 
-    An unexpired ticket is valid for one run. If the ticket doesn't specify that run, it is the first run whose intent
-    references the ticket. The ticket must match the intent's job and assets. If the ticket specifies a purpose or
-    partitions, those must match too. A second run under the same ticket is refused by
-    `attestation/evaluation/adverse.py`, not by this function.
+    A ticket must be unexpired, and must match the intent's job and assets. If the ticket specifies a purpose or
+    partitions, those must match too.
+
+    A ticket is valid for one run: either the run that it specifies, or else the first run that uses it. A second run
+    under the same ticket is refused by `attestation/evaluation/adverse.py`, not by this function.
     """
     credential = chain.subject_credential
     if credential.subject_kind == "automation" and compute_key_id(credential.key) == intent.header.key:

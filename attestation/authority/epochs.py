@@ -58,13 +58,13 @@ class EpochState:
 
     Attributes:
         id: the ID of the epoch record, which vote requests and votes refer to.
-        coalition: the ID of the first (genesis) epoch record. If the whole coalition votes as one group, this is also
-            the ID of that group (its voting scope).
+        coalition: the coalition's ID, which is the ID of its first epoch record. It also identifies the group of voters
+            (the voting scope) when that group is the whole coalition.
         quorum: the number of votes that a decision requires.
         faults: the number of members that can be dishonest or absent without affecting decisions.
-        commits: the quorum of final ballot votes that chose this epoch. Empty if the epoch was unanimous.
-        listed_since: for each member, the start time of the first epoch that lists the key that the member now uses in
-            ballots.
+        commits: the final votes by which a quorum chose this epoch in a ballot. Empty if the epoch was unanimous.
+        listed_since: for each member, the time since which its current key for ballot votes has been listed. This is
+            the start time of the first epoch that lists the key.
     """
 
     verified: VerifiedRecord[Epoch]
@@ -104,11 +104,11 @@ class EpochState:
     def can_sign_ballot(
         self, member: str, key: bytes, root_key: bytes, certificate: SignedRecord | None
     ) -> bool:
-        """Check whether `key` may sign for `member` in the ballots that choose the next epoch.
+        """Check whether `key` may sign the votes of `member` in the ballots that choose the next epoch.
 
-        The key that this epoch lists for the member's ballots may sign. So may any key that the member certified after
-        that key was first listed, because the listed key could be lost or stolen. Without this fallback, a coalition in
-        which too many keys had been replaced could never change its epoch again.
+        This epoch lists one ballot key for each member, and that key may sign. Because a ballot key could be lost or
+        stolen, another key may sign too, if the member certified it after the ballot key was first listed. Without this
+        fallback, a coalition that had replaced too many keys could never change its epoch again.
 
         Args:
             root_key: the ID of the organization key that signed the certificate for `key`.
@@ -120,7 +120,7 @@ class EpochState:
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
     def is_valid_ballot_statement(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
-        """Check whether a `prepare` or `commit` record was signed with a key that its member may use in ballots."""
+        """Check whether a vote on the next epoch (`prepare` or `commit`) has a signing key that may cast it."""
         encoded_certificate = statement.body.certificate
         certificate = decode_record(encoded_certificate) if encoded_certificate else None
         return self.can_sign_ballot(statement.member, statement.header.key, statement.root_key, certificate)
@@ -173,12 +173,13 @@ def verify_successor(
 ) -> EpochState:
     """Verify that `record` is the next epoch after `current` and has all required signatures.
 
-    The epoch must have the next number and reference its predecessor's ID. With ballots, a quorum of the current
-    members must sign and commit it. Without ballots, all current members must sign. New members, and members whose keys
-    or namespaces change, must always sign. A redundant signature is an error.
+    The new epoch must have the next number and reference the ID of `current`. If `current` uses ballots, a quorum of
+    its members must both sign the new epoch and cast final votes for it. Otherwise, all current members must sign. New
+    members must always sign, and so must members whose keys or asset namespaces change. A redundant signature is an
+    error.
 
     Args:
-        commits: the ballot commits that may have chosen the epoch. They are needed only if `current` uses ballots.
+        commits: the final votes that may have chosen the new epoch. They are needed only if `current` uses ballots.
 
     Raises:
         `VerificationError`, `DecodeError`: as for `verify_genesis`, or with the reason `epoch_uncommitted`.
@@ -266,12 +267,12 @@ def list_missing_mandatory_signers(previous: Epoch, body: Epoch, record: SignedR
 def select_quorum_commits(
     current: EpochState, epoch: bytes, commits: Iterable[SignedRecord]
 ) -> tuple[SignedRecord, ...]:
-    """Return a quorum of commits (final ballot votes) that chose `epoch`, or an empty tuple if there is none.
+    """Return the final votes (commits) by which a quorum chose `epoch`, or an empty tuple if no quorum did.
 
-    A commit is valid if it is signed with the key that the current epoch lists for the member's ballots. It is also
-    valid if it is signed with a key that the member certified later, in which case the commit includes a certificate.
+    A member may sign a commit with the ballot key that the current epoch lists for that member. It may also sign with a
+    key that it certified later, in which case the commit includes the certificate.
 
-    The selection is deterministic. All commits come from the earliest ballot that has a quorum. Commits without a
+    The selection is deterministic. All commits come from the earliest voting round that has a quorum. Commits without a
     certificate are preferred, because older Comity releases can read only those. Ties are broken by member name.
     """
     directory = KeyDirectory()
@@ -304,9 +305,9 @@ def select_quorum_commits(
 
 
 def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
-    """Return the epoch record without its redundant signatures.
+    """Return an epoch record without redundant signatures, such as a member's second signature.
 
-    Copies that were signed in parallel can contain such signatures.
+    Redundant signatures can arise when several copies of the record are signed in parallel.
     """
     members = _decode_valid_epoch(record).members
     while (redundant_key := _find_redundant_signing_key(record, current.body.members, members)) is not None:
@@ -429,7 +430,10 @@ def _require_all_signatures(record: SignedRecord, missing: tuple[str, ...]) -> N
 def _require_no_redundant_signature(
     record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> None:
-    """Reject an epoch that has a redundant signature, so that every byte of its signatures is checked."""
+    """Reject an epoch that has an unnecessary signature, such as a non-member's or a member's second one.
+
+    This ensures that the record contains no signature bytes that go unchecked.
+    """
     if _find_redundant_signing_key(record, old, new) is not None:
         raise VerificationError(
             "epoch_wrong",

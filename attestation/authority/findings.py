@@ -1,8 +1,8 @@
 """Defines `Finding`, a reason to refuse or defer a step, and combines findings into an outcome.
 
-A finding consists of a cause and any needs that would unblock the step.
+A finding consists of a cause and any requirements, such as an approval, that would unblock the step.
 
-Spec: docs/spec/causes.md lists every code.
+Spec: docs/spec/causes.md lists every cause code.
 """
 
 from __future__ import annotations

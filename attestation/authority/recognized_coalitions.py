@@ -57,9 +57,10 @@ def verify_voucher_quorum(
 def is_voucher_superseded(
     voucher: Voucher, later: RecognizedEpoch, find: Callable[[bytes], AnyRecord | None], t: int | None
 ) -> bool:
-    """Check whether `later` is a valid successor of the voucher's epoch and has started by time `t`.
+    """Check whether the epoch under which a voucher was signed has been replaced by the epoch `later`.
 
-    If `t` is `None`, the start time is not checked.
+    `later` must be a valid successor of that epoch, and must have started by time `t`. If `t` is `None`, the start time
+    is not checked.
     """
     started = _get_successor_start_time(_collect_voucher_epochs(voucher, find), later)
     return started is not None and (t is None or started <= t)

@@ -70,8 +70,8 @@ _ALLOWED_ROLES: Final[dict[str, frozenset[Role]]] = {
 class KeyDirectory:
     """An index of members' public keys, used to verify records.
 
-    Organization keys come from epochs, and other keys come from certificates or credentials. Every lookup specifies
-    where the key came from, so the order in which keys were added never matters.
+    Organization keys come from epochs, and other keys come from certificates or credentials. A lookup for one of the
+    other keys specifies its certificate or credential, so the order in which keys were added never matters.
 
     Keys are never removed, so an old key can still verify the records that it signed. Whether a key is valid at a given
     time and under a given epoch is decided later, when a vote request is evaluated.
@@ -108,7 +108,11 @@ class KeyDirectory:
             )
 
     def find_author_key(self, header: Header) -> KnownKey | None:
-        """Look up a record's signing key using the authority in its header, or return `None` if the key is unknown."""
+        """Look up the key that signed a record, given the record's header, or return `None` if it is unknown.
+
+        If the header refers to a certificate or credential, the key is taken from there. Otherwise, it comes from an
+        epoch.
+        """
         if header.authority is None:
             # A ballot key signs only ballot records, even if the same key is also a node key.
             keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._organization_keys
@@ -140,19 +144,20 @@ def verify_record(
 ) -> AnyRecord:
     """Verify a record of any kind other than an epoch, and return it with its decoded body.
 
-    The record must have exactly one signature, made with its author's key. That type of key, such as a node key, must
-    be allowed to sign this kind of record. The key is looked up in `directory`, the index of known keys. A ballot
-    record may instead include a certificate for its key. Expired and revoked keys still pass, because those are checked
-    when a vote request is evaluated.
+    The record must have exactly one signature, made with its author's key. The key's type, such as a node key, must be
+    allowed to sign this kind of record. The key is looked up in `directory`, the index of known keys. A vote on the
+    next epoch may instead include a certificate for its key. Expired and revoked keys still pass, because expiry and
+    revocation are checked when a vote request is evaluated.
 
     Args:
-        verified_before: whether an earlier process of this node already verified exactly these bytes. If so, the
-            signature, the record's name, and any proof of misbehavior are not checked again.
+        verified_before: whether an earlier process of this node already verified exactly these bytes. If so, three
+            checks are skipped: the signature, the name in the record's header, and the content of a proof of
+            misbehavior.
 
     Raises:
         `VerificationError`: with the reason `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`,
-            `proof_wrong`, `key_inadmissible` (for the key in a certificate or credential), or `name_wrong` (for an
-            owner policy).
+            `proof_wrong`, `key_inadmissible` (for the key in a certificate or credential), or `name_wrong` (for a
+            record that contains a data owner's own policy).
         `DecodeError`: if the body doesn't match the schema for its kind.
     """
     header = record.header

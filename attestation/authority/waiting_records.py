@@ -28,16 +28,17 @@ and an invalid copy must not replace a valid copy.
 
 
 class WaitingRecords:
-    """A buffer of unverified records that are waiting for a certificate or credential, grouped by source."""
+    """A buffer of unverified records, by sender, that await the certificate or credential for their signing key."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[str, OrderedDict[_CopyKey, tuple[SignedRecord, bytes]]] = OrderedDict()
         self._bytes: dict[str, int] = {}
 
     def enqueue(self, record: SignedRecord, source: str, authority_id: bytes) -> None:
-        """Buffer a record until the certificate or credential `authority_id` arrives.
+        """Buffer a record until the certificate or credential with the ID `authority_id` arrives.
 
-        If a limit is exceeded, the oldest record or source is dropped.
+        If the sender (`source`) exceeds its limit on records or bytes, its oldest records are dropped. If there are too
+        many senders, the earliest sender's records are all dropped.
         """
         queue = self._sources.setdefault(source, OrderedDict())
         copy_key = (record.id, record.signatures, record.body_bytes is None)
@@ -65,7 +66,7 @@ class WaitingRecords:
     def list_missing_authorities(self) -> tuple[bytes, ...]:
         """Return the IDs of the certificates and credentials that buffered records are waiting for.
 
-        The IDs are interleaved by source, so that no source can starve another.
+        The result takes one ID from each sender's records in turn, so that no sender can crowd out another.
         """
         turns = [
             dict.fromkeys(authority_id for _, authority_id in queue.values())

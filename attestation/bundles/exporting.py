@@ -40,7 +40,10 @@ def export_bundle(targets: Iterable[bytes], record_set: RecordSet) -> Bundle:
 
 
 def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> dict[bytes, AnyRecord]:
-    """Return the targets, their dependencies, and the taxonomies and policies that their votes were cast under.
+    """Return the records that belong in a bundle for `targets`, the IDs of the records to be proven.
+
+    The result contains the targets and the records that they depend on. For each vote among these, it also contains the
+    taxonomy and policies under which the vote was cast.
 
     Raises:
         `VerificationError`: with the reason `record_missing`, if any of those records is not in `record_set`.
@@ -72,11 +75,10 @@ def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> d
 
 
 def _iter_epoch_commits(record_set: RecordSet) -> Iterator[SignedRecord]:
-    """Yield the commits (final ballot votes) that chose each epoch, for inclusion in a bundle.
+    """Yield the final votes (commits) by which a quorum chose each epoch, for inclusion in a bundle.
 
-    The exporter selects them from all stored commits, and a verifier later selects from the commits in the bundle. Both
-    use the same algorithm, so they select the same commits even if the bundle was asked to include an additional
-    commit.
+    Whoever verifies the bundle repeats this selection on the commits in the bundle. The algorithm is the same, so the
+    verifier selects the same commits, even if an extra commit was added to the bundle on request.
     """
     commits = [record.record for record in record_set.state.list_by_kind("commit")]
     for previous, epoch in pairwise(record_set.epochs.values()):

@@ -225,10 +225,10 @@ def _describe_target_code(
 
 
 def find_common_code_statements(contexts: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
-    """Return, for each group of an intent's outputs, the code reviews and authorship records all voters accept.
+    """Return the code reviews and authorship records that all voters accept, for each group of a step's outputs.
 
-    `contexts` contains each voter's inputs for evaluating the same vote request. They can differ, because one voter may
-    know that a review or an authorship record was withdrawn.
+    `contexts` contains the records that each voter used to evaluate the same vote request. Voters can have different
+    records, because one of them may know that a review or an authorship record was withdrawn.
     """
     distinct_contexts = {
         (context.vote_request.id, *(record.id for record in context.candidates)): context
@@ -251,9 +251,10 @@ def _find_vouched_origins(
     records: Mapping[bytes, AnyRecord],
     record_set: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
-    """Return the inputs of `versions` that came from another coalition with a voucher.
+    """Return the vouched data from other coalitions that the asset versions in `versions` were derived from.
 
-    Each input is paired with the ID of the intent under which its version was written.
+    Each item is a pair: the ID of the intent that wrote one of those versions, and a voucher with the data that it
+    covers.
     """
     vouched: list[tuple[bytes, VouchedOrigins]] = []
 
@@ -317,10 +318,10 @@ def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Itera
 
 
 def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
-    """Yield report notes about permits that were issued under an old epoch long after its successor was drafted.
+    """Yield warnings for the verification report about permits that were issued under an outdated epoch.
 
-    The threshold is `LEASE_S` seconds. Such a permit means either that the members were slow to sign the new epoch, or
-    that someone used old keys.
+    A permit gets a warning if it was issued more than `LEASE_S` seconds after the next epoch was drafted. Either the
+    members were slow to sign the new epoch, or someone used old keys.
     """
     by_number = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
@@ -337,7 +338,7 @@ def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> It
 
 
 def _verify_epochs_against_roots(bundle: Bundle, roots: Roots) -> _Epochs:
-    """Verify that the bundle's epoch chain includes the epoch that the roots pin, and return the epochs by ID."""
+    """Verify that a bundle's epochs include the epoch specified in the roots file, and return them by ID."""
     if bundle.epochs[0].id != bundle.coalition or bundle.coalition != roots.coalition:
         raise VerificationError(
             "roots_other", "the bundle and the roots file belong to different coalitions", bundle.coalition
@@ -429,9 +430,9 @@ def _require_compilable_rules(records: _Records, epochs: _Epochs) -> None:
 def _collect_ids_to_validate(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
     """Return the IDs of the records in a bundle that must be valid.
 
-    These are the records that the bundle was exported for (`targets`), and the votes, permits, start records, and
-    inputs that support them. Other records in the bundle may be invalid. For example, a refusal may have been caused by
-    an invalid record that its vote request listed.
+    These are the records that the bundle was exported for (`targets`), plus their supporting votes, permits, inputs,
+    and records of when a step started. The bundle may also contain invalid records. For example, a step may have been
+    refused because it relied on an invalid record, and the bundle then includes that record.
     """
     must_be_valid: set[bytes] = set()
     pending = list(targets)
@@ -461,8 +462,8 @@ def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, .
 def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     """Return the record IDs of the inputs from which a permit's outputs are derived.
 
-    If the permit's vote request sets its `lineage` flag, all inputs are returned. Otherwise, only those in the
-    request's list of supporting records (`relied`) are returned.
+    The result is limited to the inputs that the permit's vote request relies on. If the request sets its `lineage`
+    flag, it relies on all inputs. Otherwise, it relies only on those in its `relied` list.
     """
     intent, vote_request = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):

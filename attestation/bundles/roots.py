@@ -1,8 +1,8 @@
 """Reads and writes `roots.toml` for `comity verify --roots`, and computes and checks its fingerprint.
 
-The file pins the coalition and the newest epoch that a verifier trusts. The verifier must get the file through a
-different channel than the bundle, and people compare its fingerprint. A bundle can stand in for the file only if the
-verifier already knows the fingerprint.
+The file identifies the coalition and the newest epoch that an auditor trusts. The auditor must get the file through a
+different channel than the bundle, and people compare the file's fingerprint to confirm it. An auditor who already knows
+the fingerprint can instead take the roots from a bundle.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Roots(CanonicalStruct, frozen=True):
 
     Attributes:
         coalition: the ID of the first (genesis) epoch record.
-        epoch_number: the number of the pinned epoch.
-        epoch: the ID of the pinned epoch record.
+        epoch_number: the number of the newest trusted epoch.
+        epoch: the ID of that epoch's record.
         name: the coalition's display name, which is not an identifier.
-        made: the time when the pinned epoch was drafted, in Unix seconds. Using this time means that all members write
-            identical roots.
+        made: the time when that epoch was drafted, in Unix seconds. It doesn't depend on when the roots file is
+            written, so all members write identical files.
     """
 
     coalition: Annotated[

@@ -74,18 +74,17 @@ verification, as the `cause` in a taint report, and as the code of the resulting
 
 @dataclass(frozen=True, slots=True)
 class AdverseEffects:
-    """The combined effect of revocations, failed checks, and other adverse records on one vote request.
+    """The combined effect on one vote request of *adverse* records, such as revocations and failed checks.
 
     Attributes:
-        ids: the sorted IDs of the valid adverse records, which the vote lists.
-        voided: the records that are no longer valid, each mapped to a reason code.
+        ids: the sorted IDs of the adverse records that apply. The vote lists these IDs.
+        voided: the IDs of the records that are no longer valid, each mapped to a reason code.
         findings_by_id: the reasons to refuse the intent or one of its inputs, keyed by the ID of that intent or input.
         replacements: newer records to use in place of those that the vote request listed.
-        overflows: whether the number of valid adverse records has reached the maximum that a vote can list. If so, the
-            request is refused.
-        tainted: the IDs of earlier work that is flagged but remains valid. An intent is tainted if its certificate or
-            credential was later revoked. A materialization record is tainted if one of its inputs was later
-            invalidated.
+        overflows: whether `ids` has reached the maximum that a vote can list. If so, the request is refused.
+        tainted: the IDs of earlier intents and materialization records that are flagged but remain valid. An intent is
+            tainted if its certificate or credential was later revoked. A materialization record is tainted if one of
+            its inputs was later invalidated.
     """
 
     ids: tuple[bytes, ...] = ()
@@ -105,7 +104,10 @@ NO_ADVERSE_EFFECTS = AdverseEffects()
 
 
 def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
-    """Check whether a version or one of its ancestors was built with a filter list that later excluded someone."""
+    """Check whether a person's withdrawal of consent has made a version out of date.
+
+    This happens if the version, or an upstream version, was built with a filter list that later excluded someone.
+    """
     return any(finding.cause.code == OUT_OF_DATE for finding in adverse.findings_by_id.get(version, ()))
 
 
@@ -121,11 +123,13 @@ def collect_relevant_ids(
 ) -> frozenset[bytes]:
     """Return the IDs of the records whose revocation, or reported failure, could affect a vote request.
 
-    These are the vote request, its intent, and the records that the request depends on. The result also includes the
-    certificate or credential under which each of the following was signed:
+    The result covers:
 
-    - The intent and the vote request.
-    - Each dependency of a kind that becomes invalid when its signer's certificate or credential is revoked.
+    - The vote request and its intent.
+    - The supporting records that the request depends on.
+    - The certificates or credentials of the keys that signed the request and the intent.
+    - The certificate or credential of the key that signed a supporting record, if revoking it would invalidate that
+      kind of record.
     """
     relevant_ids = {record.id for record in records}
     authorities = {
@@ -157,9 +161,11 @@ def collect_input_authorities(
 ) -> dict[bytes, dict[bytes, AnyRecord]]:
     """Return the certificates and credentials under which a step's inputs were written, keyed by intent ID.
 
-    Revoking any of them taints the inputs. The result covers each intent in `dependency_records`, the records that the
-    step's vote request depends on. For each intent, it contains whichever of these can be found: the certificate for
-    the intent's signing key, the intent's credential, and that credential's ancestors.
+    Revoking one of these certificates or credentials taints the inputs. `dependency_records` contains the supporting
+    records of the step's vote request. For each intent among them, the result includes the following, if available:
+
+    - The certificate for the key that signed the intent.
+    - The intent's credential, and the credentials that it was delegated from.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
     for record in filter_by_body_type(Intent, dependency_records.values()):
@@ -182,18 +188,20 @@ def evaluate_adverse_records(
     reporting_rights: ReportingRights,
     now: int | None = None,
 ) -> AdverseEffects:
-    """Return the combined effect of revocations, failed checks, and other adverse records on an intent.
+    """Return the combined effect of revocations, failed checks, and similar records on an intent.
 
     There are three kinds of effect:
 
     - A record is *voided* (ignored) if it is revoked, is currently suspended, or conflicts with another record. Voiding
-      a certificate or credential also voids the credentials, tickets, statements such as approvals, and attestation
-      evidence that were signed under it.
-    - A version or the intent is *refused* if an entitled author reports a failure for it.
-    - Earlier work is only *tainted* if its certificate or credential was revoked, or if its input was invalidated.
+      a certificate or credential also voids what was signed under it: credentials, tickets, attestation evidence, and
+      statements such as approvals.
+    - The intent or one of its inputs is *refused* if someone with the right to do so reports that it failed.
+    - Earlier work is *tainted* (flagged, but still valid) if its certificate or credential was revoked, or if its input
+      was invalidated.
 
     Args:
-        candidates: the voter's adverse, conflicting, and superseding records, plus any records that revoke them.
+        candidates: the voter's records that may count against the intent, such as revocations and conflicting or newer
+            records. Revocations of those records are included too.
         known: certificates and credentials that the vote request doesn't have to list, by ID.
         now: the time to evaluate at if there is no vote request.
     """
@@ -264,11 +272,11 @@ def _find_withdrawn_reports(
     links: Mapping[bytes, AnyRecord],
     t: int | None,
 ) -> frozenset[bytes]:
-    """Return the IDs of the failure reports to ignore because they, or their author's credentials, were revoked.
+    """Return the IDs of failure reports to ignore because the report or its author's credential was revoked.
 
-    Votes don't list these reports, so re-evaluating a vote needs neither the reports nor their revocations. A report
-    that the vote request itself lists is never returned. Such a report is marked invalid elsewhere, and the vote lists
-    its revocation.
+    The voter acts as if it had never seen these reports, so anyone who re-evaluates the vote needs neither the reports
+    nor the revocations. The result excludes reports that the vote request itself relies on. Other code marks those as
+    invalid, and the vote then lists the revocation.
 
     A record can be revoked by its organization, by the key that signed it, or by a key higher up in that key's
     credential chain. A suspension counts as a revocation until it expires.
@@ -295,10 +303,11 @@ def _find_withdrawn_reports(
 
 
 def _get_governance_sequence_key(record: AnyRecord) -> object | None:
-    """Return a tuple that no two governance records may share, for use in detecting conflicts.
+    """Return a tuple that must be unique to a record, so that two records with the same tuple conflict.
 
-    The tuple consists of the record's kind, member, signing key, name, and number. Return `None` if the record has no
-    name or doesn't belong in the governance log. Votes, for example, can share a name without conflicting.
+    The tuple consists of the record's kind, member, signing key, name, and sequence number. It applies only to named
+    records in the governance log, which stores coalition-wide records such as policies and credentials. Return `None`
+    for any other record. Votes, for example, can share a name without conflicting.
     """
     return get_sequence_key(record) if record.record.kind.log == "governance" else None
 
@@ -326,9 +335,13 @@ class _ConflictIndex:
     def void_conflicting_records(self, record: AnyRecord, effects: _EffectCollector) -> bool:
         """Mark the indexed records that conflict with `record` as invalid, and return whether there were any.
 
-        Two records conflict if they have the same sequence number, or describe the same version number of an asset
-        partition. Both then become invalid. In addition, an owner's policy invalidates and replaces that owner's
-        lower-numbered policy.
+        Two records conflict, and both become invalid, in either of these cases:
+
+        - They have the same kind, signer, name, and sequence number.
+        - They describe the same version number of an asset partition.
+
+        In addition, if `record` is a data owner's own policy, it invalidates and replaces earlier versions of that
+        policy.
         """
         had_effect = False
         for key, code in (
@@ -358,20 +371,21 @@ def _apply_to_subjects(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Apply a revocation, suspension, or failure report to the records that it is about (its subjects).
+    """Apply a revocation, suspension, or failure report to its targets, and return whether it had an effect.
 
-    Return whether it had an effect. A revocation, or a suspension that is active at time `t`, makes its subject
-    invalid. It must be signed by the subject's organization, by the key that signed the subject, or by a key higher up
-    in that key's credential chain.
+    A target is a record that is being revoked, suspended, or reported.
 
-    The effect of a failure report depends on the subject:
+    A revocation makes its target invalid, and so does a suspension that is active at time `t`. Either must be signed by
+    the target's organization, by the key that signed the target, or by a key higher up in that key's credential chain.
+
+    The effect of a failure report depends on the target:
 
     - A signed statement, such as an approval or a check result, becomes invalid.
     - A version is tainted if the report says that one of the version's inputs was invalidated.
-    - Any other subject is refused.
+    - Any other target causes a refusal.
 
-    A failure can be reported by the subject's member, a version's owners, or members that the policy lists as
-    observers. People and agents can report only within the scope of their credential.
+    A failure can be reported by the member that signed the target, by a version's owners, or by members that the policy
+    lists as observers. People and agents can report only within the scope of their credential.
     """
     had_effect = False
     for subject in record.header.subject:
@@ -441,11 +455,14 @@ def _taint_affected_intents(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Taint the earlier intents whose certificate or credential is revoked by `record`.
+    """Flag (taint) the intents that wrote a step's inputs, if `record` revokes their certificate or credential.
 
     Return whether any intent is newly tainted. `record` must be a revocation, or a suspension that is active at time
-    `t`. It must be signed by the organization that the certificate or credential belongs to, by the issuing key, or by
-    a key higher up in the issuer's chain.
+    `t`. It must be signed by one of the following:
+
+    - The organization that the certificate or credential belongs to.
+    - The key that issued the certificate or credential.
+    - A key higher up in the issuer's credential chain.
     """
     subjects = frozenset(record.header.subject)
     newly_tainted = {
@@ -469,12 +486,12 @@ def _apply_misbehavior_proof(
 ) -> bool:
     """Apply a proof that a member signed two contradictory records, and return whether it had an effect.
 
-    The proof was verified together with both records, so the proof's author doesn't need to be trusted. If several
-    proofs show the same contradiction, only the first has an effect.
+    Two contradictory records of a version make that version invalid, and two contradictory vote requests cause a
+    refusal. Further proofs of the same contradiction have no effect. The proof's author needn't be trusted, because
+    both records were verified along with the proof.
 
-    If the two records are votes, the proof has no effect here, and decisions that include those votes remain valid.
-    Double votes instead count against the member that cast them, and are checked before a step starts
-    (docs/spec/decision.md section 7).
+    Two contradictory votes have no effect here, and decisions that include them remain valid. They count against the
+    voter in a separate check, which runs before a step starts (docs/spec/decision.md section 7).
     """
     had_effect = False
     for subject in proof.header.subject:
@@ -543,7 +560,11 @@ def _refuse_second_run(
 def _void_records_under_voided_authorities(
     dependency_records: Iterable[AnyRecord], voided: dict[bytes, str]
 ) -> None:
-    """Void every record whose certificate or credential is voided, repeating down the whole chain of authority."""
+    """Mark records as invalid if they were signed under a certificate or credential that is listed in `voided`.
+
+    Each such record is added to `voided`. This repeats, so that an invalid credential also invalidates those that were
+    delegated from it.
+    """
     records = [r for r in dependency_records if r.authority is not None and r.header.kind in _LAPSING_KINDS]
     for _ in range(CHAIN_MAX + 1):
         newly_voided = [r for r in records if r.id not in voided and r.authority in voided]

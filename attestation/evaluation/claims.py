@@ -1,12 +1,15 @@
 """Looks up whether a permit allows an output, and what the permit withholds from that output.
 
 An intent lists its outputs in groups, each with partitions of one asset. A *claim* is the part of a permit that states
-what one group may write. An intent can have several permits, and an asset can appear in several groups. A lookup
-therefore starts with the permit that a version references, and searches that permit for the version's partition.
+what one group may write. An intent can have several permits, and an asset can appear in several groups, so an asset's
+name isn't enough to find its claim. A lookup instead searches for a version's partition in the permit that the version
+references.
 
-Only this module interprets claims. Its callers include vote evaluation, offline verification, the node's check before
-it records a step's work, `comity why`, `comity lineage`, `comity audit`, and the output formats. It verifies nothing:
-`attestation/evaluation/lineage.py` checks that a version, its start record, its permit, and its intent belong together.
+Only this module interprets claims. It is used for voting, offline verification, the node's check before it records a
+step's work, `comity why`, `comity lineage`, `comity audit`, and the output formats.
+
+This module verifies nothing. `attestation/evaluation/lineage.py` checks that a version matches its intent, its permit,
+and the record of its step's start.
 
 Column names are escaped as they are in records (see `protocol/serialization/name_escaping.py`).
 """
@@ -122,9 +125,10 @@ class PermittedGroup:
     def list_withheld_columns(self, find: FindRecord) -> list[str]:
         """Return the names of the columns that the permit withholds from this output.
 
-        If the output declares its columns, they are returned in their declared order. Otherwise, the permit contains
-        only hashes of the names. The hashes are then matched against the columns of the inputs, and against columns
-        that the intent marks as copies. `find` looks up an input's record by ID.
+        If the intent declares the output's columns, the names are in their declared order. Otherwise, the permit
+        contains only hashes of the withheld names. The names are then recovered by hashing candidates: the inputs'
+        columns, and the columns that the intent marks as copies of other columns. `find` looks up an input's record by
+        ID.
         """
         if self.group.listed:
             # Don't report personal columns as withheld: a table that keeps such a column never gets a record, so Comity
@@ -170,10 +174,10 @@ def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[Permi
 def iter_permitted_partitions(
     intent: Intent, permit: Permit, asset: str, partition: str
 ) -> Iterator[PermittedPartition]:
-    """Yield the outputs of an intent that match `asset` and `partition` and that a permit allows.
+    """Yield an intent's permitted outputs for one asset and partition.
 
-    If a node drafted the intent, there is at most one such output. The search stops early if the permit refers to an
-    output group or a partition that the intent doesn't have.
+    An intent that a node built lists each partition only once, so it yields at most one output. The search stops early
+    if the permit refers to outputs that the intent doesn't have.
     """
     for claim in permit.claims:
         if claim.index >= len(intent.classes):
@@ -240,9 +244,9 @@ def collect_outcome_causes(outcomes: Iterable[Outcome]) -> tuple[Cause, ...]:
 
 
 def get_unpermitted_outcome_kind(outcomes: Iterable[Outcome]) -> OutcomeKind:
-    """Return the outcome kind for a partition group that a decision doesn't permit.
+    """Return *refuse* or *defer* for outputs that weren't permitted, given the outcomes that members voted for.
 
-    The group is refused if any vote refuses it, and deferred otherwise.
+    The result is *refuse* if any vote refuses the outputs, and *defer* otherwise.
     """
     return (
         OutcomeKind.REFUSE

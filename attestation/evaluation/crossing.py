@@ -121,14 +121,15 @@ def build_crossing_sources(
 ) -> list[CrossingSource]:
     """Return the inputs that a group of outputs reads from other coalitions, as policy rules see them.
 
-    If the intent gives an input's asset name, the input gains the writer as an owner. It also gains the data classes
-    that the policies assign to that name.
+    The intent may give such an input an asset name. If so, the step's organization is added to the input's owners, and
+    the input gains the data classes that the policies assign to that name.
 
-    An input's tier and weight (support score) depend on whether a recognized coalition's voucher covers the input:
+    An input's tier and weight (a score of how well it is supported) depend on whether it has a voucher from a coalition
+    that this one recognizes:
 
-    - With a voucher, they are the vouched values. The tier is capped at the tier for which that coalition is
-      recognized. A voucher that a dry run assumes also counts.
-    - Without a voucher, both are 0, except in a single-member coalition.
+    - With a voucher, both values come from the voucher. The tier is capped at the limit that the policy sets for that
+      coalition. In a dry run, an assumed voucher counts too.
+    - Without a voucher, both are 0, unless this coalition has a single member.
     """
     governance, sources = context.governance, list[CrossingSource]()
     for crossing in group.crossings:
@@ -161,7 +162,8 @@ def build_declared_crossing_sources(
 ) -> list[CrossingSource]:
     """Return the inputs that a group of outputs reads from other coalitions, with the tiers the writer declared.
 
-    Vouchers are ignored. Each input lists only those of its owners that can allow a trust downgrade in this coalition.
+    Vouchers are ignored. Each input's owners are limited to those that have been members of this coalition, because
+    only they can allow the data to flow to a lower tier here.
     """
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
@@ -172,14 +174,13 @@ def build_declared_crossing_sources(
 
 
 def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
-    """Yield a refusal for each input from another coalition that a group of outputs describes incorrectly.
+    """Yield a refusal for each input from another coalition that the intent describes incorrectly.
 
-    An input is refused in any of these cases:
+    An input is refused if it uses the name of another member's asset. If the input needs a voucher from a coalition
+    that this one recognizes, it is also refused in these cases:
 
-    - It uses the name of another member's asset.
-    - It comes from a recognized coalition, and has a class for which the policy defines no local equivalent.
-    - It comes from a recognized coalition, and its description is less restrictive than the description that the
-      recognized coalition is expected to vouch for.
+    - It has a class for which the policy defines no local equivalent.
+    - The intent describes it less restrictively than the voucher would, for example with fewer owners or classes.
     """
     recognitions = (
         context.governance.get_active_recognitions(context.vote_request.body.t) if group.crossings else {}

@@ -36,9 +36,9 @@ class CompiledPolicy:
     """One of an epoch's policies, with its compiled rules and the protocol version used to interpret them.
 
     Attributes:
-        coalition: the ID of the policy's coalition, set only if the policy defines tables for pooled queries. It limits
-            the policy's entries for site responses and pooled results to that coalition's queries. As a result, two
-            coalitions that run separate studies learn nothing about each other.
+        coalition: the ID of the policy's coalition, set only if the policy defines tables for pooled queries. A node
+            can take part in pooled queries in several coalitions. This ID stops the policy from matching the responses
+            and results of another coalition's queries, so that the coalitions learn nothing about each other's studies.
     """
 
     digest: bytes
@@ -162,9 +162,10 @@ class AssumedNeeds:
     """
 
     def build_assumed_code_facts(self, writer: str, owners: Iterable[str]) -> CodeFacts:
-        """Return the code review facts that rules would see if the reviews that a dry run assumes had been given.
+        """Return the code review facts that rules see in a dry run, which assumes that certain reviews exist.
 
-        If an assumed review specifies no member, it counts as coming from the writer and from each owner.
+        An assumed review may omit the reviewing organization. It then counts as a review by the asset's writer and by
+        each owner of the data.
         """
         members = {
             name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
@@ -210,14 +211,14 @@ class EvaluationContext:
 
 
 class PolicyTrace(CanonicalStruct, frozen=True):
-    """The outcome that one policy, or one owner's rules, produced for one partition group."""
+    """The outcome that one policy, or one data owner's rules, produced for one group of a step's outputs."""
 
     bundle: Digest
     outcome: Outcome
 
 
 class GroupTrace(CanonicalStruct, frozen=True):
-    """A trace of how the evaluation of one partition group was reached."""
+    """The evaluation of one group of a step's outputs, with the facts and policy outcomes that led to it."""
 
     judgement: GroupEvaluation
     supports: tuple[tuple[str, str, Natural], ...] = ()

@@ -233,10 +233,12 @@ def _intersect_evaluations(
 ) -> GroupTrace:
     """Combine two evaluations of a group of outputs, allowing only what both of them allow.
 
-    One evaluation applies adverse records, such as revocations, and the other ignores them. The output's governance
-    state (owners, classes, and restrictions) and the intent's weight (support score) come from the evaluation that
-    ignores them. An owner must vote if either evaluation requires it, so an owner that withdrew its advance consent
-    must vote again.
+    `with_adverse` takes revocations, failed checks, and similar records into account, and `without_adverse` ignores
+    them. The metadata to record for the output, such as its owners, classes, and restrictions, comes from
+    `without_adverse`. So does the intent's weight (support score).
+
+    An owner must vote if either evaluation requires it. For example, an owner that consented in advance must vote after
+    withdrawing that consent.
     """
     full = build_full_extent(len(group.items), len(group.columns))
     live = tuple(sorted({*without_adverse.judgement.live, *with_adverse.judgement.live}))
@@ -264,11 +266,11 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
     """Run the checks that apply to all of an intent's outputs, and return the results.
 
     The checks cover the vote request, the requester, the credential chain, the attestation evidence, and the approvals.
-    The requester needs a launch ticket, unless it is automation that uses the node's own key. A missing ticket or
-    credential defers the request, and an invalid one refuses it.
+    The requester needs a launch ticket, unless the requester is an automated job that uses the node's own key. A
+    missing ticket or credential defers the step, and an invalid one refuses it.
 
-    Records that have been disqualified, for example by a revocation, are ignored. The request is deferred if its tier
-    or one of its vouchers depended on such a record.
+    Records that have been disqualified, for example by a revocation, are ignored. The step is deferred if ignoring them
+    lowers its tier or leaves an input without its voucher.
     """
     governance, intent, t = context.governance, context.intent, context.vote_request.body.t
     disqualified = adverse.voided
@@ -383,7 +385,7 @@ def _group_statements_by_digest(
 def _build_code_facts(
     facts: _RequestFacts, group: PartitionGroup, sources: Iterable[SourceVersion]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
-    """Return the facts about an output group's code, and the IDs of the statements that they are derived from."""
+    """Return the facts about who wrote and reviewed an output's code, and the IDs of the supporting records."""
     context, intent = facts.context, facts.context.intent
     if context.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
@@ -549,8 +551,8 @@ def _check_trust_downgrades(
 def _check_extract_inputs(edition: Edition, read_assets: tuple[str, ...]) -> list[Finding]:
     """Return a refusal for each input that is an extract (a copy of tables made for an AI agent).
 
-    An extract's class is taken from the asset in the extract's name, and may not reflect the data that it was actually
-    derived from. The check applies from version 3 of the evaluation rules on.
+    An extract's classes can't be trusted. They come from the asset that the extract is named after, which may not be
+    the data that it was actually derived from. The check applies from version 3 of the evaluation rules on.
     """
     if edition < Edition.THIRD:
         return []
@@ -586,11 +588,14 @@ def _combine_outcomes(
 def _add_column_classes(
     facts: _RequestFacts, request: PartitionGroupFacts, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Add an output's own and inherited column classes to its governance state (the metadata that votes agree on).
+    """Add an output's own and inherited column classes to `state`, the metadata to record for that output.
 
-    Return the updated outcome and state. The outcome becomes a refusal if there are too many classes, or if the state
-    can't record which columns have a withheld class. It becomes a deferral if a class was removed by an owner's waiver
-    that has since been disqualified, for example by a revocation.
+    Return the updated outcome and state. The outcome can become stricter in these cases:
+
+    - It becomes a refusal if there are too many classes, or if `state` can't record which columns have a withheld
+      class.
+    - It becomes a deferral if an owner's waiver removed a class, but the waiver is no longer valid (for example,
+      revoked).
     """
     context, group = facts.context, request.group
     classes, problem = compute_classes_to_record(context, group, request.inherited_classes, outcome)
@@ -651,11 +656,13 @@ def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
 
 
 def _compact_outcome(trace: GroupTrace) -> GroupTrace:
-    """Clear the fields of an outcome that have no meaning in a deferral or a refusal.
+    """Clear the fields of a *defer* or *refuse* outcome that have no meaning for a step that can't run.
 
-    Both lose their permitted partitions, permitted columns, and obligations. A refusal also loses the requirements
-    (needs) that would unblock the step. Call this only after all outcomes have been combined, because combining them
-    uses a deferral's partitions and columns.
+    These fields are the permitted partitions, the permitted columns, and the obligations. For a refusal, the
+    requirements that would unblock the step are cleared too.
+
+    Call this function only after the outcomes of all checks and policies have been combined, because combining them
+    still uses a deferral's partitions and columns.
     """
     outcome = trace.judgement.outcome
     if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -705,11 +712,11 @@ def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionG
 def _check_group_inputs(
     facts: _RequestFacts, group: PartitionGroup
 ) -> tuple[list[VerifiedInput], list[Finding]]:
-    """Return the usable inputs of a group of outputs, and any reasons to defer or refuse because of the inputs.
+    """Return the usable inputs of a group of output partitions, and any reasons to defer or refuse the group.
 
-    One evaluation covers all partitions in the group, so their inputs must be alike. If any partition has inputs of its
-    own, every partition must. Those inputs must have the same governance states (owners, classes, and restrictions) for
-    every partition.
+    All partitions in the group are evaluated together, so their inputs must be alike. Besides the group's shared
+    inputs, either every partition or no partition must have its own inputs. These per-partition inputs must have the
+    same owners, classes, and restrictions for every partition.
 
     An input is left out of the result in any of these cases:
 
@@ -792,12 +799,12 @@ def _compute_weight(
 
     Each of the following contributes:
 
-    - The requester's highest-weighted authority class.
-    - An earlier credential that the requester's current credential continues.
+    - The requester's authority class with the highest weight in the taxonomy.
+    - The requester's earlier credential, if the current credential is its successor.
     - The step's tier.
     - Each other member that reported a passed check on the intent or on an input.
 
-    Contributions are in parts per million, and combine as 1 - (1-a)(1-b)...
+    Contributions a, b, ... are fractions, stored in parts per million, and combine as 1 - (1-a)(1-b)...
     """
     if facts.chain is None:
         return 0, ()
@@ -859,10 +866,10 @@ def _check_minimum_weight(facts: _RequestFacts, weight: int) -> list[Finding]:
 def _build_output_state(
     facts: _RequestFacts, request: PartitionGroupFacts, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
-    """Build an output's governance state: its tier, owners, classes, and the restrictions inherited from its inputs.
+    """Build the metadata to record for an output, such as its tier, owners, classes, and restrictions.
 
-    Restrictions are the obligations under which the inputs were written. From version 3 of the evaluation rules on,
-    obligations that replace values, such as masking, aren't inherited.
+    The output inherits its restrictions, which are the obligations under which its inputs were written. From version 3
+    of the evaluation rules on, it doesn't inherit obligations that replace values, such as masking.
     """
     intent = facts.context.intent
     # A replacement that has already been applied implies nothing about data derived from the result.

@@ -110,7 +110,10 @@ class _AppraisalContext:
         return tuple(body.blob for body in valid if body.type == kind)[:ENDORSEMENTS_MAX]
 
     def list_challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
-        """Return the valid challenges from members other than the requester that `evidence` is bound to."""
+        """Return the valid challenges (random nonces from members) that a step's attestation evidence includes.
+
+        Challenges from the requester's own organization are excluded.
+        """
         return [
             record
             for record in filter_by_body_type(
@@ -142,9 +145,9 @@ def appraise_evidence(
     Without evidence, the tier is 0. Evidence that was produced for a different intent, key, or set of measurements
     causes a refusal.
 
-    Software evidence alone reaches tier 1. It gets tier 0 if the epoch has publishers and none of them recognizes the
-    code. From version 3 of the evaluation rules on, hardware evidence can reach a higher tier, but only the first
-    device is considered.
+    Evidence without a hardware device gives tier 1. However, if the coalition has publishers of reference values, the
+    code must match one of those values, or the tier is 0. From version 3 of the evaluation rules on, hardware evidence
+    can reach a higher tier, but only the first device's evidence is considered.
 
     If the vote request lists several pieces of evidence, the one with the highest tier wins. In a tie, provably recent
     evidence is preferred.
@@ -271,12 +274,13 @@ def _verify_device_evidence(
 def _add_device_checks(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
-    """Verify a hardware device's evidence, and combine the checks with the result for the step's software.
+    """Verify a hardware device's attestation evidence, and add the checks to the result for the step's code.
 
     The step gets the lowest tier that any check allows. Invalid evidence has tier 0. A tier above 1 requires all of the
     following:
 
-    - A publisher lists the platform. If several do, the most lenient publisher's requirements apply.
+    - The machine's boot measurements match a publisher's reference value. If several publishers' values match, the most
+      lenient publisher's requirements apply.
     - The attested process has a valid key for signing its output.
     - The step runs in an allowed container image, if the publisher requires one.
     - If the device is a TPM, it has decrypted challenges (random secrets) from f+1 other members, where f is the number
@@ -370,9 +374,10 @@ def _check_container_image(
 
 
 def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
-    """Return the name of the hardware register that `image` was measured into, or an empty string.
+    """Return the name of the attestation register that recorded a container image's digest, or an empty string.
 
-    The image may be an event in the register's event log, or the only value that the register was extended with.
+    Such a hardware register accumulates hashes, as a TPM's PCR does. It counts as having recorded `image` if the digest
+    appears in the register's event log, or is the only hash that was added to the register.
     """
     image_sha384 = hashlib.sha384(image).digest()
     single_event_values = (

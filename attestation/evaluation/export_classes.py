@@ -1,10 +1,13 @@
-"""Applies an export's column settings to the classes that its columns inherit.
+"""Removes inherited classes from an export's columns if the export's settings in the policy say so.
 
-Declaring a column `plain` removes its inherited classes, and masking it removes the class `personal`. So that a setting
-can't weaken someone else's rules, it removes a class only if both of the following are true:
+Declaring a column `plain` (not personal data) removes all of its inherited classes. Masking a column removes the class
+`personal`.
+
+These settings must not weaken someone else's rules. A class is therefore removed only if both of the following are
+true:
 
 - Every policy that may have assigned the class has the same setting.
-- No owner of the inputs, other than the writer, has rules of its own.
+- Apart from the export's writer, no owner of the inputs has published rules of its own.
 
 Spec: docs/spec/lineage.md section 6.2.
 """
@@ -86,11 +89,13 @@ class _ExportSettings:
     def _is_set_by_relevant_policies(
         self, label: Label, has_setting: Callable[[ExportSettings], bool]
     ) -> bool:
-        """Check whether the policies agree on an export setting, such as `plain`, that removes a column class.
+        """Check whether the policies agree on an export setting, such as a mask, that removes a column's class.
 
-        `label` is the class, paired with the asset in which it was assigned. Every policy that may have assigned the
-        class must have the setting, and at least one policy must have it. The result is always false if an input's
-        owner, other than the writer, has rules of its own.
+        `label` is a pair: the class, and the asset in which it was assigned. All of the following must be true:
+
+        - At least one policy has the setting.
+        - Every policy that may have assigned the class has the setting.
+        - Apart from the export's writer, no owner of an input has published rules of its own.
         """
         if self._has_other_owner_with_rules:
             return False
@@ -112,10 +117,10 @@ class _ExportSettings:
         )
 
     def apply_to_declared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """Apply the export settings to the inherited column classes of an output that declares its columns.
+        """Remove inherited column classes as the export settings specify, for an output that declares its columns.
 
-        A `plain` column loses its inherited classes before rules are evaluated. A masked column keeps them during
-        evaluation, because a rule may select that column by class.
+        A column that is marked `plain` (not personal data) loses its inherited classes before rules are evaluated. A
+        masked column keeps its classes until afterward, because a rule may select that column by class.
         """
         listed = get_listed_column_classes(self._governance, self._group.asset)
         evaluated, recorded, withheld_labels = (dict[str, tuple[Label, ...]]() for _ in range(3))
@@ -142,10 +147,10 @@ class _ExportSettings:
         return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=withheld_labels)
 
     def apply_to_undeclared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """Apply the export settings to the inherited column classes of an output that declares no columns.
+        """Remove inherited column classes as the export settings specify, for an output that declares no columns.
 
-        A column can inherit the same class from several upstream assets, and records may merge those copies into one. A
-        class is therefore removed from a column only if every copy can be removed.
+        A column can inherit the same class from several upstream assets, and the output's record may not distinguish
+        between them. The column therefore loses the class only if the settings remove it for every one of those assets.
         """
         by_class = defaultdict[str, list[Label]](list)
         for label in inherited_classes.keys_by_label:

@@ -1,18 +1,22 @@
 """Propagates column classes from a step's inputs to its output.
 
-An output column inherits classes from input columns with the same name, and from the source columns that the intent
-declares for it. These add to the class that a policy assigns to the column. Rules evaluate the column once for each
-class, so inheritance can only withhold more.
+An output column inherits classes from input columns with the same name, and from any input columns that the intent
+declares it to be derived from. It also keeps the class that a policy assigns to it. Rules evaluate the column once for
+each class, so inheritance can only cause more to be withheld.
 
-A class stops propagating if the output's policy entry lists the column, or if the input's owners waive their right to
-consent. Classes from the output's own `column_classes` setting are treated as if they came from an input.
+A column doesn't inherit a class in either of these cases:
+
+- The output's policy entry lists the column in its `columns` setting.
+- The input's owners have waived their right to consent.
+
+An entry can also assign classes by wildcard, in its `column_classes` setting. Those classes are treated as inherited.
 
 This module uses the following terms:
 
 - *label*: a class, paired with the asset in which it was assigned.
 - *key*: a short hash of a column's name.
 - *listing*: the `columns` setting of an asset's policy entries, which matches exact names.
-- *patterns*: the `column_classes` setting, which allows wildcards. The specification calls it the *naming*.
+- *patterns*: the `column_classes` setting. The specification calls it the *naming*.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -68,7 +72,10 @@ ColumnsByLabel: TypeAlias = defaultdict[Label, set[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class InheritedClasses:
-    """The classes that an output's columns have in addition to those that policies assign by exact column name."""
+    """The extra classes of an output's columns, such as those inherited from the step's inputs.
+
+    They apply in addition to the classes that policies assign by exact column name.
+    """
 
     keys_by_label: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
     columns: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
@@ -81,12 +88,12 @@ class InheritedClasses:
     """
 
     def build_undeclared_column_facts(self, purpose_columns: frozenset[str]) -> tuple[ColumnFacts, ...]:
-        """Return placeholder columns on which to evaluate rules for an output that declares no columns.
+        """Return placeholder columns, so that column rules can be evaluated for an output that declares no columns.
 
-        The placeholders have no names. Each stands for columns that have one inherited class.
+        Each placeholder is unnamed, and represents the columns that inherit one particular class.
 
         Args:
-            purpose_columns: the columns that the policy lists for the intent's purpose.
+            purpose_columns: the columns that the policy lists as needed for the intent's purpose.
         """
         purpose_keys = (
             {compute_column_key(name) for name in purpose_columns} if self.keys_by_label else set[bytes]()
@@ -108,12 +115,12 @@ def propagate_column_classes(
 ) -> InheritedClasses:
     """Return the column classes that an output inherits from its inputs or gets from its own definition.
 
-    A column inherits from input columns with the same name (case-insensitive), and from the source columns that the
-    intent declares for it. There are two exceptions:
+    A column inherits from input columns with the same name (case-insensitive), and from any input columns that the
+    intent declares it to be derived from. There are two exceptions:
 
     - An input passes on nothing if all of its owners have waived their right to consent to this output.
-    - A declared column doesn't inherit a class if every policy that may have assigned the class lists that column for
-      the output.
+    - A policy can override an inherited class by listing a declared column in the output's entry. The override applies
+      only if every policy that may have assigned the class does so.
 
     The result is empty before version 3 of the evaluation rules.
     """
@@ -172,9 +179,10 @@ def propagate_column_classes(
 
 
 def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
-    """Return the columns of `asset` to which the policies' `column_classes` patterns don't apply.
+    """Return the columns of `asset` that are exempt from the classes that policies assign by name pattern.
 
-    A column is exempt if it is declared `plain` in every `column_classes` setting that has patterns for the asset.
+    A policy defines such patterns in its `column_classes` setting. A column is exempt if every policy that has patterns
+    for the asset also declares that column `plain` (unclassified) in the same setting.
     """
     if governance.edition < Edition.FIFTH:
         return []
@@ -188,7 +196,7 @@ def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
 
 
 def _get_inheritance_keys(governance: Governance, name: str) -> frozenset[bytes]:
-    """Return the keys (hashed forms of `name`) under which a column inherits classes."""
+    """Return the name hashes used to match the column `name` with input columns whose classes it inherits."""
     return (
         compute_matching_keys(name)
         if governance.edition >= Edition.FOURTH
@@ -203,17 +211,19 @@ def _compute_declared_column_labels(
     source_keys: Mapping[bytes, set[bytes]],
     noted_labels: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
-    """Return the classes of each column that an output declares, each paired with the asset that it came from.
+    """Return the classes of each column that an output declares, as (class, asset where it was assigned) pairs.
 
-    A column inherits classes from input columns with the same name, and from its declared source columns. It also gets
-    the classes that the intent specifies. It loses an inherited class if every policy that may have assigned the class
-    lists the column for this output.
+    A column gets the classes that the intent specifies for it. It also inherits classes from input columns with the
+    same name, and from any input columns that the intent declares it to be derived from.
+
+    A policy can override an inherited class by listing the column in the output's entry. The override applies only if
+    every policy that may have assigned the class does so.
 
     Later versions of the evaluation rules add to this:
 
     - From version 4 on, names also match by wildcard, and after removing a suffix that a join added.
-    - From version 5 on, the output's own `column_classes` patterns don't apply to a column that every such setting
-      declares `plain`.
+    - From version 5 on, a column can be exempt from the name patterns in the output's `column_classes` settings. All of
+      those settings must declare the column `plain` (unclassified).
     """
     own_listing = get_listed_column_classes(governance, group.asset)
     if not (input_labels or noted_labels or own_listing):
@@ -277,10 +287,11 @@ def may_have_assigned_class(bundle: CompiledPolicy, label: Label) -> bool:
 
 
 def find_plain_column_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
-    """Return the name hashes of the columns of `asset` that the policies agree to declare `plain`.
+    """Return name hashes for the columns of `asset` that the policies agree to exempt from one class.
 
-    `label` is a column class, paired with the asset in which it was assigned. Every policy that may have assigned that
-    class must declare the column `plain` by name, and at least one policy must do so.
+    `label` is a pair: the class, and the asset in which it was assigned. A policy exempts a column by declaring it
+    `plain` (unclassified) by name. At least one policy must do so, and so must every policy that may have assigned the
+    class.
     """
 
     def get_plain_keys(bundle: CompiledPolicy) -> set[bytes]:
@@ -300,17 +311,19 @@ def collect_input_column_classes(
     dependency_records: Mapping[bytes, AnyRecord],
     output_patterns: Mapping[Label, set[bytes]] | None = None,
 ) -> ColumnsByLabel:
-    """Return the column classes that the inputs in `sources` pass on to an output.
+    """Return the column classes that a step's inputs (`sources`) pass on to an output.
 
-    An input version passes on its recorded classes, plus those that the current policies assign to its asset. Only
-    columns that the version has are considered. These are taken from its permit if possible, and otherwise from its
-    materialization record. If neither lists any columns, all of its classes are passed on.
+    An input version passes on the classes in its record, plus those that the current policies assign to its asset.
+    Classes of columns that the version doesn't have are dropped. The version's columns are taken from its permit if
+    possible, and otherwise from its materialization record. If neither lists any columns, no class is dropped.
 
-    If an input is an earlier output of the same step, it doesn't pass on the classes that are withheld from it.
+    An input can also be an earlier output of the same step. It then doesn't pass on the classes of its withheld
+    columns.
 
     Args:
-        output_patterns: the output's `column_classes` patterns. Each input column that matches a pattern is listed
-            individually, so that the output's record shows which columns a wildcard withheld.
+        output_patterns: the column name patterns by which the output's policy entry assigns classes (`column_classes`).
+            Each input column that matches a pattern is listed individually in the result, so that the output's record
+            shows which columns a wildcard withheld.
     """
     input_labels: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
@@ -393,13 +406,13 @@ def _match_column_patterns(
     names: Collection[str],
     asset: str = "",
 ) -> dict[Label, set[bytes]]:
-    """Match the column names in `names` against `column_classes` patterns.
+    """Find the columns in `names` that get a class from a name pattern in a policy's `column_classes` setting.
 
-    Return a mapping from each (class, origin asset) pair to the hashes of the names that match.
+    Return a mapping from each (class, asset where it was assigned) pair to the hashes of the matching names.
 
     Args:
-        asset: if given, the policies that have patterns for this asset are consulted. A column is omitted if all of
-            them list it by exact name, or if all of them declare it `plain`.
+        asset: the asset that has these columns, if its exemptions should apply. A column is exempt if all policies with
+            patterns for this asset list the column by exact name, or if they all declare it `plain` (unclassified).
     """
     pattern_policies = (
         b for b in governance.policies if pattern_labels and asset and _group_pattern_keys_by_class(b, asset)
@@ -468,9 +481,9 @@ def _group_listed_keys_by_class(rule: AssetRule) -> Mapping[str, set[bytes]]:
 
 
 def get_pattern_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
-    """Return the classes that the policies' `column_classes` patterns assign to columns of `asset`.
+    """Return the classes that the policies assign to columns of `asset` by name pattern (`column_classes`).
 
-    Some of the returned keys represent wildcards rather than single columns.
+    Each class maps to a set of hashes. A hash represents either one column's name or a wildcard pattern.
     """
     keys_by_label: ColumnsByLabel = defaultdict(set)
     for bundle in governance.policies:
@@ -520,14 +533,16 @@ def get_column_labels(
     *,
     state_asset: str = "",
 ) -> dict[str, tuple[Label, ...]]:
-    """Return the classes of each of `columns`, each paired with the asset in which it was assigned.
+    """Return the classes of each of `columns`, as (class, asset where it was assigned) pairs.
+
+    A policy can assign classes by name pattern (`column_classes`), and can exempt columns from a class. Exemptions
+    apply only if `asset` or `state_asset` is given.
 
     Args:
         entries: the column classes that are recorded for a version.
-        asset: the version's asset. If given, the classes from its `column_classes` patterns are added, and the columns
-            that are exempt from a class for this asset don't get that class.
-        state_asset: an alternative to `asset` that applies the recorded exemptions without adding classes from
-            patterns. If neither is given, no column is exempt.
+        asset: the version's asset. Pass it to add the classes from the policies' patterns and to apply exemptions.
+        state_asset: the version's asset. Pass it instead of `asset` to apply only the exemptions recorded in `entries`,
+            without adding classes from patterns.
     """
     state_labels = _group_labels_by_key(unpack_column_classes(governance, entries))
     pattern_labels = _group_labels_by_key(
@@ -557,8 +572,8 @@ def _build_output_class_entries(
 ) -> tuple[ClassifiedColumns, ...]:
     """Return the column classes to record for an output, in their encoded form.
 
-    A declared column that is withheld is recorded only with the classes that `inherited_classes.withheld_labels` lists
-    for it.
+    Declared columns that the permit withholds are normally omitted. The exception is an allowlisted column that an
+    export withholds because it is `personal`. That class is recorded, as listed in `inherited_classes.withheld_labels`.
     """
     governance = context.governance
     permitted_columns = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
@@ -586,12 +601,13 @@ def pack_column_classes(
 ) -> tuple[ClassifiedColumns, ...]:
     """Encode column classes for storage in a record, reducing their precision if they are too large.
 
-    No column ever loses a class. These steps are tried in order:
+    The encoding lists each class with its columns. These reductions are tried in order, and none removes a class from a
+    column:
 
     1. If the encoding exceeds `budget_bytes`, omit the asset that each class came from.
-    2. If it still exceeds the record's own size limit, replace long column lists that also appear in a policy with a
-       digest.
-    3. As a last resort, assign the classes with the most columns to every column, so that they need no list.
+    2. If it still exceeds the record's own size limit, replace each long column list with a digest, provided that a
+       policy contains the same list.
+    3. As a last resort, drop the longest column lists, and mark their classes as applying to every column.
 
     The result can still be too large if there are more classes than a record can store.
     """
@@ -628,8 +644,8 @@ def _merge_labels_by_class(
 ) -> dict[Label, set[bytes]]:
     """Merge the column sets that have the same class but come from different assets, to save space.
 
-    Each set is keyed by a (class, origin asset) pair. A merged set has no origin asset. Pairs that appear in
-    `listing_digests` are never merged.
+    Each set is keyed by a (class, origin asset) pair. A merged set has no origin asset. A set is never merged if its
+    key is in `listing_digests`, which means that a digest has replaced its list of columns.
     """
     origins = Counter(label[0] for label in keys_by_label if label not in listing_digests)
     merged: ColumnsByLabel = defaultdict(set)

@@ -1,10 +1,11 @@
 """Verifies that an input version was written as permitted, and returns its owners, classes, and restrictions.
 
-An input is valid if it was committed exactly as its permit allowed, and valid votes justify that permit. The returned
-facts, called the governance state, therefore come from the voters rather than from the writer. Those voters verified
-the input's own inputs, so no earlier ancestor needs to be read (docs/spec/lineage.md section 3).
+An input is valid if it was committed exactly as its permit allowed, and valid votes justify that permit. The owners,
+classes, and restrictions (together called the governance state) are thus confirmed by the voters, not just claimed by
+the writer. Those voters already verified the versions that the input was derived from, so this module needn't check
+further upstream (docs/spec/lineage.md section 3).
 
-This module also refuses inputs from another preview environment.
+This module also refuses an input from a preview, unless the step runs in that same preview.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ PermitChecker: TypeAlias = Callable[
 
 @dataclass(frozen=True, slots=True)
 class ParentOutput:
-    """An earlier output of the same step, which is written under the same permit if `outcome` allows it."""
+    """An output that a step also uses as the input of a later output.
+
+    Both outputs are written under the same permit. `outcome` is the decision on the earlier output.
+    """
 
     asset: str
     outcome: Outcome
@@ -242,10 +246,10 @@ def _is_parent_version(
     intent: Intent,
     group: PartitionGroup,
 ) -> bool:
-    """Check whether `version` is an earlier output of the same step that the version `child` may be derived from.
+    """Check whether `version` is a valid input of the version `child` because the same step wrote both.
 
-    It must be committed, be written under the same permit as `child`, and belong to an asset that the intent declares
-    as a parent of `child`.
+    `version` must be committed under the same permit as `child`. The intent must also declare that the asset of `child`
+    is derived from the asset of `version`.
     """
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
@@ -260,9 +264,9 @@ def _find_content_problem(
 ) -> Finding | None:
     """Return a refusal if a version's columns, inputs, or metadata violate its permit, or else `None`.
 
-    The metadata is the version's governance state, such as its owners, classes, and restrictions. Each input must
-    either be listed in the intent, or be a committed parent output of the same step under the same permit. If the
-    permit specifies the key of an attested process, the content must also be signed with that key.
+    The metadata includes the version's owners, classes, and restrictions. Each input must be listed in the intent,
+    unless it is an earlier output that the same step committed under the same permit. If the step ran in a
+    hardware-attested process, the permit may specify that process's key. The content must then be signed with that key.
     """
     body, group, claim = materialization.body, permitted.group, permitted.claim
     if extra_columns := permitted.find_disallowed_columns(body.content.columns):
@@ -307,9 +311,10 @@ def compute_output_state(claim: Claim) -> GovernanceState:
 
 
 def add_obligations_to_state(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
-    """Return the governance state (owners, classes, and restrictions) to record for an output.
+    """Return the metadata (owners, classes, and restrictions) to record for an output.
 
-    The result is a copy of `state` with `obligations` added to the restrictions, and without the attested signing key.
+    The result is a copy of `state` with `obligations` added to the restrictions. It omits `context_key`, the key with
+    which a hardware-attested process signs the output.
     """
     return msgspec.structs.replace(
         state, restrictions=merge_reasons(state.restrictions, obligations), context_key=b""

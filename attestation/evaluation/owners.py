@@ -33,7 +33,10 @@ def find_trust_downgrades(
     inputs: Iterable[SourceVersion],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> list[Finding]:
-    """Return deferrals for inputs with a higher trust tier than the output, unless all their owners allow that."""
+    """Return reasons to defer a step whose tier is lower than the tier of one of its inputs.
+
+    There is one deferral for each owner of such an input that hasn't allowed the lower tier in a transition.
+    """
     findings: list[Finding] = []
     consenting_owners = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
     for version in inputs:
@@ -97,8 +100,8 @@ def find_latest_owner_policies(
 def is_owner_vote_required(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
     """Check whether an owner must vote for a step before the step may use that owner's data.
 
-    The vote is required unless the owner's policy gives unexpired advance consent (mode `standing`) for each of the
-    data's classes.
+    An owner can consent in advance in its own policy, by giving a data class the mode `standing`. The vote is required
+    unless every class of the data has such consent, and the consent hasn't expired.
     """
     if policy is None:
         return True

@@ -30,14 +30,14 @@ def collect_passed_checks(
 ) -> frozenset[str]:
     """Return the asset checks that `inputs` passed, each formatted as `<asset path>:<check name>`.
 
-    If several versions of an asset are read, such as partitions, a check is included only if every version passed it.
-    The same applies if several members write an asset with the same path.
+    Several inputs can have the same asset path, such as partitions of one asset, or same-named assets of different
+    members. A check is then included only if all of those inputs passed it.
 
-    Results are accepted only from the version's writer, its owners, and the observers that a policy lists. People and
-    agents must also be within the scope of their credentials.
+    A check result counts only if it comes from the input's writer, one of its owners, or a member that a policy lists
+    as an observer. A person or an agent can report results only within the scope of their credential.
 
     Args:
-        reports: the records that the vote request depends on, limited to those signed with currently valid keys.
+        reports: the vote request's supporting records, limited to those signed with currently valid keys.
     """
     passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
     versions = {version.id: version for version in inputs}

@@ -62,7 +62,7 @@ class PartitionGroupFacts:
     vouched: bool = False
 
     def compute_data_classes(self) -> tuple[str, ...]:
-        """Return the data classes that policies assign to the output or, if there are none, those of its inputs."""
+        """Return the data classes that policies assign to the output, or its inputs' classes if none are assigned."""
         assigned_classes = {
             rule.data_class for rule in self.context.governance.list_asset_rules(self.group.asset)
         }

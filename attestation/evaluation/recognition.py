@@ -75,7 +75,7 @@ def accept_voucher(
 def index_valid_vouchers(
     records: Mapping[bytes, AnyRecord], governance: Governance, t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
-    """Return the vouchers in `records` that are valid at time `t`, keyed by the cross-coalition inputs they cover."""
+    """Return the vouchers in `records` that are valid at time `t`, keyed by the data that each one covers."""
     candidates = sorted(
         filter_by_body_type(Voucher, records.values()),
         key=lambda voucher: (voucher.body.not_after, voucher.id),
@@ -110,7 +110,7 @@ def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[Partit
 
 
 def list_groups_with_ancestors(intent: Intent, asset: str) -> list[PartitionGroup]:
-    """Return the intent's output groups for `asset`, and the groups in the same intent that they are derived from."""
+    """Return an intent's groups of outputs for `asset`, plus any of its other groups that are upstream of them."""
     indices = {index for index, group in enumerate(intent.classes) if group.asset == asset}
     for index in reversed(range(max(indices, default=0) + 1)):
         indices.update(intent.classes[index].parents if index in indices else ())
@@ -122,11 +122,14 @@ def iter_crossings_needing_vouchers(
     groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
 ) -> Iterator[tuple[str, bytes, VoucherKey]]:
-    """Yield the inputs from other coalitions that need a voucher before the output `groups` can be written.
+    """Yield the inputs from other coalitions that need a voucher before the outputs in `groups` can be written.
 
     This includes indirect inputs: if a direct input was itself derived from vouched data, that data is yielded too.
-    Each item is a tuple of the asset that the data was imported into, an identifier of the source versions, and the
-    voucher's lookup key.
+    Each item is a tuple of:
+
+    - The asset that the data was imported into.
+    - An identifier of the original versions in the other coalition.
+    - The key under which to look up the voucher.
     """
     inputs = filter_by_body_type(
         MaterializationRecord, map(find, sorted({i for group in groups for i in group.collect_input_ids()}))
@@ -166,14 +169,14 @@ def list_vouched_origins(
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
 ) -> list[VouchedOrigins]:
-    """Return the vouchers that a permit depends on for the output `groups`, each with the data that it covers.
+    """Return the vouchers that a permit relies on for the outputs in `groups`, each with the data it covers.
 
-    This includes vouchers for data from other coalitions that the inputs were derived from. A voucher counts if all of
-    the following were true when the permit was issued:
+    The vouchers may cover the step's direct inputs, or data further upstream. A voucher counts if all of the following
+    were true when the permit was issued:
 
     - The voucher hadn't expired.
-    - Its coalition was recognized.
-    - A quorum of that coalition had signed it.
+    - This coalition's policy recognized (accepted vouchers from) the issuing coalition.
+    - A quorum of the issuing coalition had signed the voucher.
 
     Revocations aren't considered.
 
@@ -231,9 +234,9 @@ def translate_state(
 
 
 def is_at_least_as_restrictive(state: GovernanceState, other: GovernanceState) -> bool:
-    """Check whether data described by `state` is subject to every requirement of data described by `other`.
+    """Check whether the metadata `state` restricts the use of data at least as much as the metadata `other`.
 
-    Both are governance states, which list the data's tier, owners, classes, and restrictions.
+    The comparison covers the data's tier, owners, classes, and restrictions. The environment and purpose must be equal.
     """
     classes_on_all_columns = {entry.column_class for entry in state.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)

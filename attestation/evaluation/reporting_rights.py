@@ -28,9 +28,9 @@ class ReportingRights:
     """The facts that determine whether an author may report a failed check, a dispute, or a quarantine.
 
     Attributes:
-        observers: the members that a policy allows to report on assets that aren't theirs.
-        links: the credentials in the chains of the reporting people and agents, by ID.
-        edition: the protocol edition of the evaluation. A node's own checks use the newest rules.
+        observers: the members that a policy allows to report on other members' assets.
+        links: the credentials of the people and agents who wrote reports, and of everyone who delegated to them, by ID.
+        edition: the version of the evaluation rules to apply. A node's own checks use the newest version.
     """
 
     epoch: EpochState
@@ -92,10 +92,15 @@ def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]
 
 
 def may_report(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
-    """Check whether the author of the report `record` is entitled to report on `target`.
+    """Check whether the author of `record`, such as a failed check, may report on the record `target`.
 
-    The entitled members are the target's own member, the owners if the target is a materialization record, and the
-    observers that a policy lists. A person or an agent also needs a credential that covers the report.
+    These members may report:
+
+    - The member that signed `target`.
+    - The data's owners, if `target` is a materialization record.
+    - Members that a policy lists as observers.
+
+    A person or an agent also needs a credential that covers the report.
     """
     entitled = {target.member} | reporting_rights.observers
     state = target.header.governance

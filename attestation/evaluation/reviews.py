@@ -1,9 +1,11 @@
 """Decides which code reviews and authorship statements are valid, and whether an AI agent wrote the code.
 
-Authorship can be hidden, because a requester can omit statements from a vote request, and an agent doesn't have to sign
-its work. There are two safeguards:
+An authorship statement is a signed record in which someone says that they wrote the code. An author could stay hidden,
+because a requester can omit such statements from a vote request, and an agent doesn't have to sign one. There are two
+safeguards:
 
-- Code is treated as an agent's unless a person in the writer's organization has signed as its author.
+- Code is assumed to be written by an agent, unless a person in the asset writer's organization has signed as its
+  author.
 - Each review lists the authors that the reviewer knew about.
 
 Spec: docs/spec/reviews.md.
@@ -59,9 +61,9 @@ class SignedStatement:
 
 @dataclass(frozen=True, slots=True)
 class ValidCodeStatements:
-    """The authorship statements and reviews that are valid for one asset's code.
+    """The valid signed records of who wrote and who reviewed one asset's code.
 
-    A review that isn't signed by a person is treated as a statement from CI.
+    A review that isn't signed by a person is assumed to come from a CI job.
     """
 
     writer: str
@@ -85,9 +87,10 @@ class ValidCodeStatements:
 
 
 def is_person(chain: CredentialChain) -> bool:
-    """Check whether every credential in `chain` belongs to a person.
+    """Check whether every credential in a delegation chain belongs to a person.
 
-    All links are checked because an agent that may delegate could otherwise declare a key to be a person's.
+    Checking only the acting credential isn't enough, because an AI agent could delegate to a key and label it a
+    person's.
     """
     return all(link.body.subject_kind == "person" for link in chain.links)
 
@@ -125,13 +128,13 @@ def select_code_statements(
     group: PartitionGroup,
     requester: CredentialChain,
 ) -> ValidCodeStatements:
-    """Return the reviews and authorship statements that apply to the code for one group of an intent's outputs.
+    """Return the signed records of who wrote and who reviewed the code for one group of an intent's outputs.
 
-    A review is ignored in any of these cases:
+    A review is ignored in any of these cases. Here, "reviewer" includes anyone who delegated to the reviewer.
 
-    - The reviewer's credential chain contains an agent.
-    - That chain has a holder or key in common with the chain of the requester or of an author.
-    - A statement from the reviewer's own organization lists someone in that chain as an author.
+    - The reviewer is an AI agent.
+    - The reviewer's name or key also appears in the credential chain of the requester or of an author.
+    - A record from the reviewer's own organization lists the reviewer as an author.
 
     The caller must check that the step's attestation evidence includes the digest of this code.
     """
@@ -170,13 +173,13 @@ def find_reviewer_problem(
 ) -> str | None:
     """Return the reason why `reviewer` may not review some code, or `None` if they may.
 
-    Agents, the requester, and the code's authors may not review it. The scope of the reviewer's credential isn't
+    AI agents, the requester, and the code's authors may not review it. The scope of the reviewer's credential isn't
     checked.
 
     Args:
-        relevant_statements: the code's reviews and authorship statements. A review can list the code's authors, but
-            that disqualifies the reviewer only if the review comes from their own organization. Otherwise, a partner
-            could prevent them from reviewing.
+        relevant_statements: the existing records of who wrote and who reviewed the code. An existing review may list
+            `reviewer` as an author. That counts only if the review comes from the reviewer's own organization, so that
+            a partner can't disqualify a reviewer.
     """
     if any(link.body.subject_kind == "agent" for link in reviewer.links):
         return BY_AGENT

@@ -213,8 +213,8 @@ def find_pending_needs(
 ) -> UndecidedTally | None:
     """Return an undecided result if a permit covers only some outputs of a step that must write all or none.
 
-    Return `None` if the permit covers all of the outputs. Also return `None` if one of the permit's votes refuses an
-    omitted output.
+    The step then waits for its remaining outputs to be permitted. Return `None` if there is nothing to wait for: either
+    the permit covers all outputs, or one of its votes refuses an output that it doesn't cover.
     """
     omitted_groups = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
     if not omitted_groups or omitted_groups & find_refused_groups(permitted.votes):
@@ -254,9 +254,11 @@ def can_permit_improve(
 def find_contradicted_voters(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
     """Return the members whose votes may be dishonest because they differ from a provably honest vote.
 
-    At most `epoch.faults` members are dishonest. If more members than that cast identical votes, their vote is
-    therefore honest. A member is returned if it used the same evaluation engine as those members, but cast a different
-    vote that lacks such support.
+    At most `epoch.faults` members are dishonest, so a vote is provably honest if more members than that cast it
+    identically. A member is returned if both of the following are true:
+
+    - Its own vote isn't provably honest.
+    - A provably honest vote used the same evaluation engine, so the two votes should have matched.
     """
     voters: dict[_VoteContent, list[str]] = {}
     for vote in votes:
@@ -547,9 +549,9 @@ def _find_permit_terms_problem(
 def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LEASE_S) -> bool:
     """Check whether `permit` was issued more than `late_s` seconds after the next epoch was drafted.
 
-    Such a permit is still valid in a lineage, because members keep working under the old epoch until they have signed
-    the new one. However, the evaluation rules limit the delay. Beyond that limit, voters don't let later steps read the
-    permit's outputs.
+    Members keep issuing permits under the old epoch until they have signed the new one, so a late permit is still valid
+    in a lineage. However, the evaluation rules limit how late it may be. If a permit exceeds that limit, voters don't
+    let later steps read the outputs that were written under it.
     """
     return successor is not None and permit.t > successor.body.started + late_s
 

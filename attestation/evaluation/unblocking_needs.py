@@ -178,7 +178,10 @@ def assume_needs_met(needs: Iterable[Need]) -> AssumedNeeds:
 
 
 def merge_assumed(first: AssumedNeeds, second: AssumedNeeds) -> AssumedNeeds:
-    """Merge two sets of dry-run assumptions, using the higher of their tiers."""
+    """Merge two sets of requirements, such as approvals, that a dry run assumes are met.
+
+    If the sets assume different trust tiers, the higher tier is used.
+    """
     return AssumedNeeds(
         approvals=first.approvals | second.approvals,
         tier=max(first.tier, second.tier),

@@ -1,9 +1,12 @@
-"""Computes an intent's weight: a score of how well it is supported, which `weight_min` and rules compare.
+"""Computes an intent's weight, a score of how well it is supported, for which a policy can set a minimum.
 
-Weights are in parts per million. Independent contributions combine as a noisy-or, w = 1 - (1-a)(1-b)..., where the
-product is rounded down at each step over a sorted list so that every peer computes the same integer. An intent starts
-with the weight of its authority class. Credential continuity, attestation evidence, and passed checks from other
-members add to it.
+The weight is compared with `weight_min`, and rules can also read it. The requester's authority class provides the base
+weight. More is added for attestation evidence, for passed checks from other members, and for a credential that succeeds
+an earlier one.
+
+Contributions a, b, ... are fractions, stored in parts per million, and combine as w = 1 - (1-a)(1-b)... (a noisy-or).
+So that every node computes the same integer, the contributions are sorted, and the product is rounded down at each
+step.
 
 Spec: docs/spec/weighting.md.
 """
@@ -63,18 +66,19 @@ def compute_intent_weight(
 
     Each of the following contributes:
 
-    - The requester's highest-weighted authority class.
-    - An earlier credential of the requester that the current credential continues.
+    - The requester's authority class with the highest weight in the taxonomy.
+    - The requester's earlier credential, if the current credential is its successor.
     - The step's tier.
     - Each other member that reported a passed check on the intent or on an input.
 
-    Contributions are in parts per million, and combine as 1 - (1-a)(1-b)...
+    Contributions a, b, ... are fractions, stored in parts per million, and combine as 1 - (1-a)(1-b)...
 
     Args:
-        corroborating_records: the vote request's supporting records from other members, limited to those whose keys are
+        corroborating_records: the vote request's supporting records from other members. Their signing keys must be
             valid at the request's time.
         subjects: the record IDs of the intent and its inputs.
-        observation_weight: the weight that the signed policy gives to one member's report, in parts per million.
+        observation_weight: the weight that the policy gives to one member's report of a passed check, in parts per
+            million.
     """
     contributions: list[WeightContribution] = []
     class_weights = {entry.name: entry.weight for entry in taxonomy.classes}

@@ -1,4 +1,7 @@
-"""Verifies Azure evidence, in which an SEV-SNP report attests the key of a virtual TPM that quotes the nonce.
+"""Verifies attestation evidence from an Azure confidential virtual machine.
+
+The evidence has two parts. An AMD SEV-SNP hardware report vouches for the key of a virtual TPM, and that key signs a
+quote that contains the expected nonce.
 
 Spec: docs/spec/tpm.md.
 """

@@ -1,7 +1,7 @@
 """Builds the chain from a device's certificate to a trusted root, and checks its length, dates, and revocation.
 
-A root is a trusted key. Its certificate supplies only the key and a name, so that certificate's dates and signature are
-not checked.
+Trust is placed in the root's key rather than its certificate. The root certificate supplies only that key and a name,
+so its dates and signature are not checked.
 
 Spec: docs/spec/hardware.md.
 """
@@ -53,7 +53,10 @@ class CertificateChain:
         return self.certificates[-1]
 
     def report_root(self, verdict: EvidenceVerdict, vendor: str, pinned: Container[bytes]) -> None:
-        """Record the chain's root in `verdict`, and whether that root is the vendor's own or was added manually."""
+        """Add a line to the verification result (`verdict`) that identifies the chain's root certificate.
+
+        The line says whether the root is the hardware vendor's own or was added manually.
+        """
         root_description = (
             f"{vendor}'s root certificate"
             if self.root.key_digest in pinned

@@ -1,6 +1,7 @@
-"""Selects the endorsements (certificates, revocation lists, and vendor collateral) that given evidence needs.
+"""Selects the hardware vendors' files (endorsements) that are needed to verify attestation evidence.
 
-Only the requester makes this selection, and evaluation doesn't depend on how it was made.
+These files include certificates, revocation lists, and signed firmware information. Only the requester's node selects
+them. Voters evaluate the files without depending on how they were selected.
 """
 
 from __future__ import annotations

@@ -42,9 +42,9 @@ def verify_report(
     context: VerifierContext,
     verdict: EvidenceVerdict,
 ) -> None:
-    """Verify everything in an SEV-SNP report except the nonce.
+    """Verify an AMD SEV-SNP attestation report, leaving the caller to check the nonce.
 
-    If `report_data` is given, the report must contain it, padded with zeros.
+    If `report_data` is given, the report's field for caller-supplied data must contain those bytes, padded with zeros.
     """
     cursor = ByteCursor(report, "The report")
     version, _, policy, _, vmpl, algorithm = (cursor.read_uint_le(size) for size in (4, 4, 8, 32, 4, 4))
@@ -102,7 +102,10 @@ def verify_report(
 
 
 def _report_guest_configuration(verdict: EvidenceVerdict, policy: int, vmpl: int) -> None:
-    """Add a line to `verdict` on whether a migration agent or more privileged code could access the guest."""
+    """Record in `verdict` whether an AMD SEV-SNP report shows that other code could access the attested VM.
+
+    Such code is either a migration agent, which can export the VM's memory, or more privileged code inside the VM.
+    """
     if policy & _MIGRATION:
         verdict.add_line(
             "configuration", "The guest allows a migration agent, which can export its memory.", 2
@@ -121,7 +124,10 @@ def _report_guest_configuration(verdict: EvidenceVerdict, policy: int, vmpl: int
 
 
 def matches_report_chip(leaf: Certificate, report: bytes) -> bool:
-    """Check whether a VCEK certificate could belong to the report's chip. If the host hid the chip ID, any can."""
+    """Check whether an AMD chip certificate (VCEK) could belong to the chip that produced an SEV-SNP report.
+
+    If the host machine hid the chip ID in the report, every certificate matches.
+    """
     chip = report[0x1A0:0x1E0]
     # Some certificates have two bytes of DER before the 64-byte chip ID. Turin's chip ID is 8 bytes.
     return not any(chip) or leaf.extensions[CHIP_ID_EXTENSION][-64:] in (chip, chip[:8])

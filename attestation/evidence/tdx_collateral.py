@@ -140,9 +140,10 @@ def evaluate_tdx_firmware(
     qe: bytes,
     verdict: EvidenceVerdict,
 ) -> None:
-    """Evaluate the firmware of the platform, TDX module, and quoting enclave, and add the results to `verdict`.
+    """Check the firmware versions in Intel TDX attestation evidence, and add the results to `verdict`.
 
-    `qe` is the quoting enclave's report.
+    The checks cover the platform, the TDX module (which isolates the VM), and the quoting enclave (which signs the
+    evidence). `qe` is the quoting enclave's own report.
     """
     fmspc, pce, numbers = _parse_pck_platform(chain.certificates[0])
     signers: list[EvidenceKey] = []
@@ -192,9 +193,10 @@ def _parse_sgx_fields(data: bytes) -> dict[str, bytes]:
 
 
 def _parse_pck_platform(pck: Certificate) -> tuple[str, str, list[int]]:
-    """Return the FMSPC, the PCE ID, and the security versions in an Intel PCK certificate.
+    """Return the platform identifiers and firmware versions in Intel's certificate for a processor (PCK).
 
-    The versions are the 16 SGX components, followed by the PCESVN.
+    The result contains the platform type (FMSPC), the Provisioning Certification Enclave (PCE) ID, and a list of
+    security version numbers: those of the 16 SGX components, followed by that of the PCE.
     """
     with suppress(KeyError, ValueError):
         sgx = _parse_sgx_fields(unwrap_der_value(pck.extensions[_SGX]))
@@ -214,9 +216,9 @@ def _select_signed_statement(
     name: str,
     verdict: EvidenceVerdict,
 ) -> _CollateralContent | None:
-    """Return the newest validly signed Intel statement, preferring those that are currently valid.
+    """Return the newest of Intel's firmware status files that has a valid signature, preferring unexpired files.
 
-    An expired statement is still useful, because it can report that firmware is `Revoked`.
+    An expired file is returned if there is no current one, because it can still report that firmware is `Revoked`.
     """
     ranked = sorted(
         statements,

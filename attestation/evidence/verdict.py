@@ -157,7 +157,8 @@ def validate_firmware_minimums(kind: str, minimums: Iterable[str]) -> None:
 def check_firmware_requirements(verdict: EvidenceVerdict, minimums: Iterable[str]) -> list[CheckLine]:
     """Check verified hardware evidence against a publisher's firmware requirements, and return the results.
 
-    The requirements are minimum versions, and optionally that the machine checked its memory for aliased addresses.
+    The requirements are minimum firmware versions. A publisher can also require that the machine ran AMD's check for
+    memory aliasing, in which two addresses refer to the same memory.
     """
     versions = list(minimums)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):

@@ -65,7 +65,10 @@ def build_cosigner_verifier(node: str, key: PublicKey) -> Verifier:
 
 @dataclass(frozen=True, slots=True)
 class SignedCheckpoint:
-    """A checkpoint with a valid signature from the node that owns the log. `note` has no other signatures."""
+    """A checkpoint with a valid signature from the node that owns the log.
+
+    `note` is the checkpoint's signed text. It contains only that node's signature, without any cosignatures.
+    """
 
     checkpoint: Checkpoint
     note: SignedNote

@@ -44,7 +44,10 @@ class IncrementalMerkleTree:
         self.add_subtree(1, hash_leaf(leaf))
 
     def add_subtree(self, count: int, root: bytes) -> None:
-        """Append `count` leaves, given only their root hash. `count` must be a power of two that divides the size."""
+        """Append a complete subtree of `count` leaves, given only its root hash.
+
+        `count` must be a power of two, and the tree's current number of leaves must be a multiple of `count`.
+        """
         peak, below = root, self.size // count
         while below & 1:
             peak, below = hash_children(self._peaks.pop(), peak), below >> 1
@@ -69,16 +72,17 @@ def iter_covering_subtrees(first: int, end: int) -> Iterator[tuple[int, int]]:
 def _have_hash_length(*values: bytes) -> bool:
     """Check whether all `values` have the length of a hash.
 
-    Values of other lengths could shift the boundary between two children and still produce their parent's hash.
+    In a Merkle tree, a parent's hash covers the concatenation of its two children. Without this check, a forged proof
+    could split the same bytes at a different point and still produce the parent's hash.
     """
     return all(len(value) == len(EMPTY_ROOT) for value in values)
 
 
 def _find_sibling_ranges(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[int, int]]]:
-    """Descend a Merkle tree to the leaf at `index`, collecting the leaf ranges of the siblings along the path.
+    """Descend a Merkle tree toward the leaf at `index`, and collect the sibling subtrees along the path.
 
-    If `to_leaf` is false, stop at the largest subtree that ends with that leaf. Return the first leaf of the subtree
-    that was reached, and the sibling ranges, lowest first.
+    If `to_leaf` is false, stop early at the largest subtree whose last leaf is `index`. Return the index of the first
+    leaf in the subtree that was reached, and each sibling's range of leaf indices, deepest sibling first.
     """
     first, end, siblings = 0, size, list[tuple[int, int]]()
     while end - first > 1 and (to_leaf or end != index + 1):

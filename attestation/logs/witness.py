@@ -71,12 +71,12 @@ def build_fork_proof(
 ) -> MisbehaviorProof | None:
     """Return a proof that two checkpoints of one log conflict, or `None` if they don't.
 
-    The checkpoints conflict if they disagree about the log's root hash at the size of the earlier checkpoint,
-    `previous`.
+    `previous` is the earlier checkpoint, and `new` is the later one. They conflict if the log in `new`, truncated to
+    the size of `previous`, has a different root hash than `previous` states.
 
     Args:
-        proof, old_root: the Merkle consistency proof from that size to the later checkpoint, `new`, as for
-            `compute_roots_from_proof`. They are needed only if `new` is larger.
+        proof, old_root: the Merkle consistency proof between the two sizes, as for `compute_roots_from_proof`. These
+            arguments are needed only if `new` is larger.
     """
     first, second = previous.checkpoint, new.checkpoint
     if first.size == second.size:
@@ -100,8 +100,9 @@ def verify_fork_proof(
 ) -> SignedCheckpoint | None:
     """Verify a proof that a node signed two conflicting histories of its log.
 
-    Return the proof's first checkpoint, or `None` if the proof is invalid. Nodes store these proofs without verifying
-    them, as earlier Comity releases do, so any code that reads one must call this function.
+    Return the first of the proof's two checkpoints, or `None` if the proof is invalid. Any code that reads such a proof
+    must call this function, because nodes store these proofs without verifying them. Earlier Comity releases do the
+    same.
     """
     if body.rule != TWO_HISTORIES:
         return None

@@ -142,7 +142,10 @@ def _find_longest_number(statement: RuleStatement) -> Token:
 
 
 def _find_unexpected_token(statement: RuleStatement) -> Token:
-    """Return the token at which Cedar's parser fails: the end of the shortest prefix that can't be completed."""
+    """Return the token at which Cedar's parser fails on a rule.
+
+    This is found by parsing prefixes of the rule, and locating the shortest one that has an "unexpected token" error.
+    """
     start = statement.tokens[0].offset
 
     def is_unparsable_up_to(token: Token) -> bool:

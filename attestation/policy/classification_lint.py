@@ -1,8 +1,10 @@
-"""Lints a policy for asset, column, purpose, and release entries that can never apply, and misspelled classes.
+"""Lints a policy for misspelled classes, and for settings that can never apply.
 
-An asset is governed by the first entry whose pattern matches it. An entry gets a warning if it matches no member's
-assets, or if earlier entries with different settings match all of its assets. An entry for assets that don't exist yet
-is valid.
+The checks cover the settings for assets, columns, purposes, and releases.
+
+An asset is governed by the first entry whose pattern matches it. An entry gets a warning if its pattern can't match any
+member's assets, or if earlier entries with different settings always match first. An entry for assets that don't exist
+yet is valid.
 
 Spec: docs/spec/policy.md section 7.
 """
@@ -48,7 +50,9 @@ class ClassificationWarning:
 def lint_classification(
     policy: Policy, namespaces: Collection[str] | None = None, others: Iterable[Policy] = ()
 ) -> list[ClassificationWarning]:
-    """Return warnings about a policy's entries that can never apply, in order, and about likely misspelled classes.
+    """Return warnings about likely misspelled classes in a policy, and about entries that can never apply.
+
+    The warnings about entries come first, in the order of the entries.
 
     Args:
         namespaces: the domains in which members write assets, or `None` if the members aren't known.
@@ -144,10 +148,11 @@ def _check_shadowed_entry(
 def _find_broader_entry_per_domain(
     earlier: _PrecedingEntries, domains: Iterable[str], path: str
 ) -> list[AssetRule]:
-    """Find the earlier policy entries that shadow an entry, returning the first one for each of `domains`.
+    """Find the earlier policy entries that always match before a given entry, one for each of `domains`.
 
-    An asset pattern consists of a member's domain and a path. An earlier entry shadows this entry if its path is
-    broader than `path` and covers it. The result is empty unless every domain has such an entry.
+    An asset pattern consists of a member's domain and a path, as in `clinic.example/exports/**`. `path` is the given
+    entry's path. For each domain, the result has the first earlier entry whose path matches everything that `path`
+    does. If any domain has no such entry, the result is empty.
 
     An earlier entry with an identical path is ignored. That repetition isn't a mistake, because the later entry can
     apply to members that join in the future.
@@ -211,8 +216,11 @@ def _get_entry_settings(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
 def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
     """Yield warnings about the `columns` setting of a policy entry.
 
-    They report a column that is listed with two different classes, a wildcard that will be treated literally, and a
-    `rows_by` column that isn't listed.
+    The warnings cover these mistakes:
+
+    - A column is listed twice with different classes.
+    - A name contains a wildcard, which this setting treats literally.
+    - The column that the entry groups rows by (`rows_by`) isn't listed.
     """
     classes: dict[str, str] = {}
     for column in rule.columns:
@@ -317,10 +325,10 @@ def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
 
 
 def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
-    """Yield warnings about columns that a policy lists for a purpose, but not for any asset.
+    """Yield warnings about columns that a policy lists as needed for a purpose, but that no asset's entry lists.
 
-    If some entry lists no columns, its assets could have any column. In that case, only names that resemble a listed
-    column get a warning.
+    An entry that lists no columns could have any column. If the policy has such an entry, only likely misspellings of a
+    listed column get a warning.
     """
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     all_columns_listed = bool(rules) and all(rule.columns for rule in rules)
@@ -339,8 +347,8 @@ def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[Classific
 def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Yield warnings about a policy's sealing and release settings that have no effect.
 
-    A setting has no effect if no asset has its data class. A release also has no effect if an earlier release always
-    takes precedence.
+    Each of these settings applies to one data class, so it has no effect if no asset has that class. A release setting
+    also has no effect if an earlier one always takes precedence.
     """
     classes = sorted({rule.data_class for rule in rules})
     for data_class in (

@@ -179,13 +179,14 @@ def lint_unchecked_count(
 def lint_uncounted_persons(
     obligation: Obligation, table_obligations: Sequence[Obligation], columns: Mapping[str, str]
 ) -> LintMessage | None:
-    """Return a lint message if `min_group_rows` counts rows where it should count distinct people, or else `None`.
+    """Return a lint message if a minimum group size counts rows instead of distinct people, or else `None`.
 
-    This applies if the table has a column that identifies people, and no rule counts its distinct values.
+    The minimum comes from a `min_group_rows` obligation. The message is returned if a column of the table appears to
+    identify people, and no obligation counts distinct values for the same groups.
 
     Args:
-        table_obligations: all obligations on the table. A column that a filter list applies to is assumed to identify
-            people.
+        table_obligations: all obligations on the table. If one of them applies a filter list to a column, that column
+            is assumed to identify people.
         columns: the table's known columns, each with its class or an empty string.
     """
     group = set(_get_grouping_columns(obligation))
@@ -277,10 +278,15 @@ def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligati
 
 
 def lint_count_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
-    """Yield warnings about `min_group_rows` and `min_count` obligations that are probably mistakes.
+    """Yield warnings about minimum group sizes (`min_group_rows` and `min_count`) that are probably mistakes.
 
-    Such an obligation refuses every output, can't be met, or counts the rows of a table whose rows are already counts.
-    Each rule gets at most one warning of each kind, which refers to the first affected policy entry.
+    An obligation gets a warning in any of these cases:
+
+    - It would refuse every output.
+    - It can't be met.
+    - It counts rows in a table that is already aggregated into counts.
+
+    Each rule gets at most one warning of each kind. The warning refers to the first affected policy entry.
     """
     rule_obligations = [
         rule_obligation
@@ -361,7 +367,7 @@ def _lint_count_obligation(
 def is_valid_min_count(parameters: Mapping[str, Parameter]) -> bool:
     """Check whether a `min_count` obligation has the parameters that a step needs in order to apply it.
 
-    The evaluation engines accept any obligation, so they don't check this.
+    This check is separate from voting, which accepts an obligation with any parameters.
     """
     if set(parameters) != {"column", "least"}:
         return False

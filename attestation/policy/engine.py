@@ -142,8 +142,8 @@ class ColumnFacts:
     Attributes:
         column_class: the class that the policy assigns to the column, or an empty string if there is none.
         named: whether the policy lists the column as needed for the intent's purpose.
-        inherited_classes: additional classes, each with the asset that it came from. The column is evaluated once more
-            for each of them.
+        inherited_classes: the classes that the column inherited, as (class, asset where it was assigned) pairs. Rules
+            are evaluated once for `column_class`, and once for each inherited class.
     """
 
     name: str
@@ -405,9 +405,10 @@ def build_entities_json(
     """Return the Cedar entities for a request as JSON: the requester, the asset, and the columns.
 
     Args:
-        groups: the kinds of column to evaluate. Each becomes one column entity, whose ID is its position in `groups`.
+        groups: the distinct kinds of column, each given as a class and whether the intent's purpose needs the column.
+            Each kind becomes one column entity, whose ID is its position in `groups`.
         attributes: the names of the entity attributes to include. All others are omitted.
-        named: the entity types that get their real IDs. The others get an empty ID.
+        named: the entity types, such as `Asset`, whose IDs are included. Entities of other types get an empty ID.
     """
     asset = _build_entity_uid("Asset", request.asset if "Asset" in named else "")
     entities: list[dict[str, Any]] = []
@@ -655,7 +656,10 @@ class _RuleEvaluator:
         return normalize_outcome(outcome, self._full)
 
     def _build_cause_parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
-        """Return a cause's parameters: the affected columns, and the inherited classes that made the rule match."""
+        """Return the details for a cause that reports which columns a rule blocked.
+
+        They list the affected columns, and the inherited classes that made the rule match.
+        """
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
         names = _truncate_name_list(declared, CAUSE_COLUMNS_CHARS_MAX)
         labels = [
@@ -680,7 +684,7 @@ class _RuleEvaluator:
     def _match_rules(
         self, action_rules: ActionRules, action: Action, resources: tuple[str, ...]
     ) -> tuple[tuple[Rule, ...], ...]:
-        """Return the rules that match for each of `resources`."""
+        """Return the matching Cedar rules for each of `resources`, which identify an asset or its columns."""
         if action_rules.policies is None:
             return tuple(action_rules.rules for _ in resources)
         context = build_context_json(self._request, action_rules.facts)
@@ -706,9 +710,9 @@ def _query_cedar(
     context: str,
     entities: str,
 ) -> tuple[tuple[Rule, ...], ...]:
-    """Run Cedar and return the rules that match for each of `resources`.
+    """Run Cedar and return the matching rules for each of `resources`, which identify an asset or its columns.
 
-    The arguments are Cedar's entire input, so the result can be cached.
+    The result depends only on the arguments, so it can be cached.
     """
     kind = "Asset" if action == "materialize" else "Column"
     requests = [
