@@ -1,8 +1,8 @@
 """Sends a step's hardware attestation evidence to the node, and signs the step's outputs.
 
-The evidence comes from the device in `COMITY_ATTESTER`, and is bound to the signing key of the step's process. That
-process computes the binding itself and never shares the key, so a node can't make the device attest a different key.
-See docs/spec/evidence.md.
+The evidence comes from the device in `COMITY_ATTESTER`, and is bound to the signing key of the step's process. The
+step's process computes this binding and never shares its key. A node therefore can't make the device attest a different
+key. See docs/spec/evidence.md.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ def get_configured_device() -> AttestationDevice | None:
 
 
 def with_device_kind(context: StepMeasurement) -> StepMeasurement:
-    """Return the step's context with the kind of the configured attestation device added, if there is one.
+    """Return `context`, the description of a step's code and runtime, with the attestation device's kind added.
+
+    If no device is configured, `context` is returned unchanged.
 
     Raises:
         `ConfigError`: if `COMITY_ATTESTER` is invalid.
@@ -116,7 +118,10 @@ class AttestingClient(NodeClient):
         return super().record_materialization(self._sign_materialization(form))
 
     def sign_statement(self, statement: bytes) -> bytes:
-        """Sign a statement with this process's attested key, or return empty bytes if no device attests the process."""
+        """Sign the bytes `statement` with this process's key, which an attestation device has vouched for.
+
+        Returns empty bytes if no device attests the process.
+        """
         return self._key.sign(statement).signature if self._key is not None else b""
 
     def _sign_materialization(self, request: MaterializationRequest) -> MaterializationRequest:

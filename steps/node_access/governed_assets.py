@@ -2,8 +2,9 @@
 
 A running node is consulted about every step. While the node is down:
 
-- A step runs normally if none of its assets or their upstream assets are on the list. Assets in audit mode count as
-  unlisted, provided that the node has signed the patterns that put them in audit mode.
+- A step runs normally if neither its assets nor their upstream assets are on the list. An asset in audit mode is
+  treated as if it weren't on the list, but only if the node has signed the name pattern that puts the asset in audit
+  mode.
 - Every other step waits for the node. If there is no list, all steps wait.
 
 A worker on another host keeps no copy of the list, because the policy may change while the node is unreachable. A
@@ -39,13 +40,14 @@ WORKER_WAIT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class GovernedAssets:
-    """The name patterns of the assets that a node's signed policy governs, and the name of the node's member.
+    """A node's list of governed assets, given as name patterns from its signed policy.
 
     Attributes:
+        member: the name of the organization that runs the node.
         namespaces: the prefixes that mark an asset ID as this member's own. Usually, the only prefix is the member's
             name.
-        signed: the patterns that select the assets in audit mode, as signed by the node. `None` if the data was written
-            by an older version of Comity.
+        signed: the node-signed name patterns of the assets that are in audit mode. `None` if an older version of Comity
+            wrote the list.
     """
 
     member: str

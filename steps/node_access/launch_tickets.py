@@ -72,9 +72,10 @@ def resolve_requester(
     ticket: Path | str | None,
     node_location: NodeLocation | None,
 ) -> tuple[str, Requester | None]:
-    """Return the credential and the requester to use for all runs.
+    """Decide whom all runs act for, and return a pair: a credential, and a `Requester` or `None`.
 
-    In a preview, every run uses the preview's credential and has no other rights.
+    A `Requester` supplies the launch tickets of a person or agent. In a preview there is no `Requester`, so every run
+    has only the rights of the preview's credential.
     """
     if isinstance(node_location, LocalNode):
         # A local node recognizes only its own credential.
@@ -97,7 +98,8 @@ def _build_ticket_file_requester(ticket: Path | str | None) -> Requester | None:
 class _TicketFileReader:
     """A `sign_ticket` callback that reads an already signed launch ticket from a file.
 
-    Instances with equal paths are equal, because the same definitions may be governed twice.
+    Two instances compare equal if they have the same path. This matters because `govern` may be called twice on the
+    same Dagster definitions.
     """
 
     path: Path

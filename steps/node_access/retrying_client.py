@@ -35,9 +35,10 @@ RETRY_INTERVAL_S: Final = 0.5
 class RetryingClient(AttestingClient):
     """A node client that retries requests until the node has been unreachable for `wait_s` seconds.
 
-    The constructor copies the node's address and the token from an existing client. Its `notify` argument is a callback
-    for warnings. That callback also gets one message if a worker has to wait for the node before the step's work has
-    begun.
+    Args:
+        client: an existing client, whose node address and access token are copied.
+        notify: a callback that shows warnings. It is also called once if a worker has to wait for the node before the
+            step's work has begun.
     """
 
     def __init__(

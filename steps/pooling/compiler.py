@@ -103,11 +103,13 @@ class Statistic:
     """An aggregate function call in a pooled query, such as `avg(x)`, which is computed from the sites' aggregates.
 
     Attributes:
-        function: the name of the function. The special name `share` means a count divided by its window total.
-        aggregate_index: the index, in the query plan, of the site aggregate that the call is computed from.
-        share: for the `quantile` function, the quantile level, such as 1/2.
-        over: for a window total (`sum(...) OVER (...)`) or a share, the indexes of the PARTITION BY keys among the
-            query's GROUP BY keys.
+        function: the name of the function. The special name `share` means a proportion, such as
+            `count(*) / sum(count(*)) OVER ()`.
+        aggregate_index: which of the query plan's aggregates the call is computed from.
+        share: the quantile level, such as 1/2, if the function is `quantile`. This attribute is unrelated to
+            proportions.
+        over: the PARTITION BY keys of the call's `OVER` clause, as indexes into the query's GROUP BY keys. Only
+            proportions and window totals (`sum(...) OVER (...)`) have this clause.
     """
 
     function: str
@@ -120,10 +122,12 @@ class Statistic:
 class CompiledPooledQuery:
     """A validated pooled query: the plan that the sites run, and the expressions that the requester evaluates.
 
-    The requester's expressions are the syntax trees in `outputs`, `having`, and `order`. They don't refer to columns.
-    Instead, a `group` element holds an index into `plan.groups` (the GROUP BY keys), and a `statistic` element holds an
-    index into `statistics` (the aggregate calls). A histogram adds two more group keys: the lower and upper bound of
-    each interval.
+    The requester's expressions are the syntax trees in `outputs`, `having`, and `order`. Instead of column references,
+    these trees contain two kinds of element:
+
+    - A `group` element holds an index into `plan.groups`, the GROUP BY keys. A histogram has two more keys after these,
+      for the lower and upper bound of each interval.
+    - A `statistic` element holds an index into `statistics`, the query's aggregate function calls.
     """
 
     terms: TableTerms
@@ -318,7 +322,10 @@ class _QueryCompiler:
         return CompiledPooledQuery(terms, plan)
 
     def _insert_histogram_bounds(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
-        """Return the output columns, with a histogram's two interval bound columns inserted before its counts."""
+        """Return the query's output columns, adding two columns if the query is a histogram.
+
+        The added columns hold each interval's lower and upper bound, and go before the column of counts.
+        """
         if any(statistic.function == "histogram" for statistic in self._statistics):
             if len(self._statistics) > 1:
                 raise PooledQueryError(
@@ -492,11 +499,11 @@ class _QueryCompiler:
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
     def _compile_proportion(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
-        """Compile a proportion, such as `count(*) / sum(count(*)) OVER ()`, into a single statistic.
+        """Compile a proportion, such as `count(*) / sum(count(*)) OVER ()`, as one statistic, not a division.
 
-        The divisor must be the window total of the same count, and the count may be multiplied by a constant. Any other
-        division returns `None`. Using a single statistic lets the query's result show lower and upper bounds for the
-        proportion.
+        This lets the query's result show lower and upper bounds for the proportion. The dividend must be a count,
+        optionally multiplied by a constant. The divisor must be `sum(...) OVER (...)` of the same count. For any other
+        division, the result is `None`.
         """
         match dividend, divisor:
             case SqlNode("cast", (count,), "DOUBLE" | "FLOAT"), _:

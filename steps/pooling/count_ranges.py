@@ -44,13 +44,13 @@ def compute_count_ranges(
     The first of these options that applies is used:
 
     1. The range that was already released for the same rows.
-    2. A range adjacent to a similar exact count that the requester already knows.
-    3. A range on a fixed grid, such as 10 to 15. This comes last because it reveals a small difference between two
-       counts whenever a grid line falls between them.
+    2. A range just above or below an exact count that the requester already knows for almost the same rows.
+    3. A range with fixed boundaries, such as 10 to 15. This is the last resort: if two nearly equal counts fall on
+       opposite sides of a boundary, their ranges reveal that they differ.
 
     Args:
         causes: the groups that need a range, each with the reason why its count isn't exact.
-        exact: a mask of the aggregate's groups that are released exactly.
+        exact: a mask of the groups whose counts are released exactly.
     """
     min_group_size = context.min_group_size
     rows_per_person = np.sort(np.bincount(context.owners)[1:])
@@ -99,14 +99,16 @@ def _find_remainders(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """Yield the groups whose hidden count is just below a remainder that the requester can compute.
+    """Yield the groups whose hidden count is just below a number that the requester can get by subtraction.
 
-    A remainder is a released total minus the exact counts that were released for groups within that total. These groups
-    need special ranges: if the remainder is 11, reporting the usual range "10 to 15" would reveal another group of one
-    person.
+    The requester can take a released total and subtract the exact counts released for groups within it. Suppose that
+    this leaves a remainder of 11. Reporting the usual range "10 to 15" for the hidden group would then reveal another
+    group of one person, so the hidden group needs a special range.
 
-    Only the groups flagged in the mask `needs_range` are considered, and each yielded group's flag is cleared. The
-    yielded tuples have the same format as in `_find_similar_counts`.
+    Only the groups flagged in the mask `needs_range` are considered, and each yielded group's flag is cleared.
+
+    Yields:
+        `(group number, remainder, False, True)`, which matches the format of `_find_similar_counts`.
     """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))
@@ -146,14 +148,14 @@ def _find_similar_counts(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """For each group that needs a range, find the first released exact count that covers almost the same rows.
+    """Find an already released exact count that covers almost the same rows as a group whose count is hidden.
 
-    "Almost" means that the differing rows belong to fewer people than the minimum group size. The mask `needs_range`
-    selects the groups, and each yielded group's flag is cleared.
+    "Almost" means that the differing rows belong to fewer people than the minimum group size. The search covers each
+    group that is flagged in the mask `needs_range`, and clears the group's flag at the first match.
 
     Yields:
-        A tuple of the group's number, the released count, and two booleans. The first is true if the group has rows
-            that the released count lacks, and the second is true for the reverse.
+        `(group number, released count, added, removed)`. `added` is true if the group has rows that the released count
+            doesn't cover. `removed` is true if the released count covers rows outside the group.
     """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))

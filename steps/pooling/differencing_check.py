@@ -68,11 +68,12 @@ class AggregateCandidate:
     """An aggregate that awaits the differencing check, which tests whether it could help to isolate a few people.
 
     Attributes:
-        row_sets: the groupings of rows that the aggregate reveals something about. Each must pass the check.
-        exact: a mask of the groups that can still be released exactly.
+        row_sets: the sets of rows that the aggregate reveals something about, each split into groups. Every set must
+            pass the check.
+        exact: a mask of the groups whose exact value hasn't been rejected so far.
         causes: for each rejected group, the reason why it was rejected.
-        sum_of: set only for a sum. It holds the summed column's name, and the grouping of rows that is tested against
-            other sums of that column.
+        sum_of: for a sum, a pair of the summed column's name and the summed rows. Those rows are tested against other
+            sums of the column. `None` for any other aggregate.
     """
 
     row_sets: list[AggregateRows]
@@ -123,12 +124,14 @@ class DifferencingChecker:
         return self._history.encode_entry(self._entry)
 
     def check_candidates(self, candidates: Sequence[AggregateCandidate]) -> None:
-        """Reject the groups in `candidates` that could help to isolate people, and record the rest as released.
+        """Test the aggregates in `candidates`, and reject each group whose value could help to isolate people.
 
-        The groups themselves (which rows are in which group) are tested first. Each aggregate is then tested against
-        every other kind of aggregate that it relates to, such as the sums of one column. It is added to the response's
-        history entry under all of those kinds or, if it fails any test, under none. Only a whole-table total is
-        recorded for each kind independently.
+        The first test looks only at which rows are in which group. Each aggregate is then tested within every other
+        category that it relates to, such as all sums of one column.
+
+        Values that pass every test are recorded for the site's history of released aggregates, under each of their
+        categories. A value that fails any test isn't recorded under any category. The exception is the total for the
+        whole table, which is recorded or omitted separately for each category.
         """
         kinds = dict.fromkeys(row_set.kind for candidate in candidates for row_set in candidate.row_sets)
         totals = {
@@ -147,7 +150,10 @@ class DifferencingChecker:
             self._entry.layers.extend([*total, *self._build_exact_layers(kind, candidates).values()])
 
     def compute_fallback_ranges(self, candidate: AggregateCandidate) -> dict[int, CountRange]:
-        """Return the range to report for each group whose exact count was rejected, and add it to the history entry."""
+        """Return a range to report for each group of an aggregate whose exact count can't be released.
+
+        The ranges are also recorded for the site's history of released aggregates.
+        """
         if not candidate.causes:
             return {}
         layer = self._build_layer(candidate.row_sets[-1], np.zeros_like(candidate.exact))
@@ -213,10 +219,13 @@ class DifferencingChecker:
     def _test_aggregate_kind(
         self, kind: AggregateKind, candidates: Sequence[AggregateCandidate], *, with_total: bool
     ) -> list[AggregateLayer]:
-        """Test one kind of aggregate, largest groups first, and reject the groups that could help to isolate people.
+        """Test one category of aggregates, such as sums of one column, and reject groups that could isolate people.
 
-        The total for the whole table can be tested along with the groups. If that total passes, the result is a list
-        with one record of it, for the site's history of released aggregates. Otherwise, the list is empty.
+        The largest groups are tested first. If `with_total` is true, the total for the whole table is tested too.
+
+        Returns:
+            A list with one record of that total if it passed, for the site's history of released aggregates. Otherwise,
+                an empty list.
         """
         layers = self._build_exact_layers(kind, candidates)
         if not layers:
@@ -302,9 +311,9 @@ class DifferencingChecker:
 def _compute_precedence(cells: GroupedRows, candidates: Sequence[AggregateCandidate]) -> Array:
     """Return each group's priority, which determines the order in which groups are tested for safe release.
 
-    The priority is normally the group's number of people. For an aggregate of a numeric column, the groups that are
-    close in size to the smallest group all get the same priority. This tie makes different sites withhold the same
-    group.
+    The priority is normally the group's number of people, so larger groups are tested first. For an aggregate of a
+    numeric column, the smallest group and those close to it in size all get the same priority. Sites with slightly
+    different group sizes then test these groups in the same order, and so withhold the same group.
     """
     persons = cells.person_counts
     if not any(

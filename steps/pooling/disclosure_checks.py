@@ -62,11 +62,13 @@ _FEWER_GROUPS_HINT: Final = "Group by fewer keys, use wider bins, or add a filte
 
 @dataclass(frozen=True, slots=True)
 class ResponseDraft:
-    """A site's response to a pooled query, which may be sent only after `entry` is committed to the response history.
+    """A site's response to a pooled query that has been computed, but may not be sent yet.
 
     Attributes:
-        withheld: a (group, aggregate, reason) tuple for each value that is not exact. It must never be sent outside the
-            site.
+        entry: the data to add to the site's history of released aggregates. It must be committed before the response is
+            sent.
+        withheld: a (group, aggregate, reason) tuple for each value that is not exact. This list must never be sent
+            outside the site.
     """
 
     response: SiteResponse
@@ -141,7 +143,10 @@ def draft_response(
 
 
 def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
-    """Return a copy of a site's response that uses only the causes and fields that Comity 0.4 can read."""
+    """Return a copy of a site's response in the older format that Comity 0.4 can read (the "fifth edition").
+
+    The copy uses only the reason codes and fields that exist in that format.
+    """
 
     def downgrade_cell(cell: Any) -> Any:
         if isinstance(cell, Bins):
@@ -331,9 +336,13 @@ class _AggregateBuilder:
     def _build_candidate(self, aggregate: Aggregate, passes: Array) -> AggregateCandidate:
         """Prepare an aggregate for the differencing check, which tests whether it could help to isolate people.
 
-        The result lists the sets of rows to test. The query's groups come first, followed by the rows that contribute
-        to the aggregate, which are tested against similar aggregates. For a count of a grouping column's non-null
-        values, only the non-null rows are tested, as if they were a group.
+        The result lists the sets of rows to test, in this order:
+
+        1. The rows in each of the query's groups.
+        2. The rows that contribute to the aggregate. These are tested against similar aggregates.
+
+        One case differs: `count(x)`, where `x` is a column that queries can group by but can't sum. Only the rows where
+        `x` isn't null are then tested, as if they were the groups.
 
         This method also withholds sums that would reveal individual values.
         """

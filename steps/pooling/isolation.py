@@ -110,14 +110,16 @@ class IsolationCheck:
     ) -> Iterator[float]:
         """Yield a series of upper bounds, from Gershgorin circles, on how well aggregates can isolate a few people.
 
-        The bounded quantity is the largest eigenvalue of a projection matrix, restricted to the rows of a few people.
-        An eigenvalue of 1 means that those people can be isolated.
+        Take the matrix that projects onto all linear combinations of the aggregates, and restrict it to the rows of a
+        few people. Those people can be isolated if the largest eigenvalue is 1. Each yielded number is an upper bound
+        on that eigenvalue.
 
-        Circles are computed only for the people with the largest traces (sums of diagonal entries), using at most
-        `rows` matrix rows. Each remaining person can add at most the largest remaining trace to a bound.
+        A person's trace is the sum of their diagonal entries. Circles are computed only for the people with the largest
+        traces, up to a limit of `rows` matrix rows. Anyone else adds no more to a bound than the largest trace among
+        the omitted people.
 
-        Each round tries for a tighter bound by scaling every coordinate by the size of its previous circle. Scaling by
-        positive factors doesn't change the eigenvalues.
+        To tighten the next bound, every coordinate is scaled by the size of its last circle. Scaling by positive
+        factors doesn't change the eigenvalues.
         """
         persons, traces, lengths = _compute_person_traces(rare, diagonal)
         order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
@@ -136,11 +138,13 @@ class IsolationCheck:
             scale *= np.maximum(circles, _SCALE_MIN)
 
     def _compute_gershgorin_sums(self, person: Array, entries: Array, light: float) -> Array:
-        """For each matrix row, return the largest sum of entries that a too-small set of people accounts for.
+        """For each row of the matrix `entries`, return the largest sum that a few people's columns can add up to.
 
-        Each row and column of the matrix belongs to a person. A set is too small if it has fewer people than the
-        minimum group size, and it always includes the row's own person. Every other person in the set contributes at
-        least `light`, an upper bound for the people who were left out of the matrix.
+        Each row and column belongs to a person. "A few" means fewer people than the minimum group size, always
+        including the person that the row belongs to.
+
+        Some people are left out of the matrix, and `light` is the most that one of them could add. To allow for them,
+        each person's contribution counts as at least `light`, except that of the row's own person.
         """
         starts = find_run_starts(person)
         by_person = np.add.reduceat(entries, starts, axis=1)

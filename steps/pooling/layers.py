@@ -32,10 +32,10 @@ _CHUNK_SIZE: Final = 16_384
 
 
 class AggregateKind(NamedTuple):
-    """A category of aggregates, such as all sums of one column, that are tested together for safe release.
+    """A category of aggregates that are tested together for safe release, such as all sums of one column.
 
-    `families` contains the labels under which the site's history of released aggregates stores this category. If the
-    history has several names for a column, there is one label for each name.
+    `families` lists the category's labels in the site's history of released aggregates. If a column has several names
+    in that history, the category has one label for each name.
     """
 
     families: tuple[str, ...]
@@ -44,8 +44,11 @@ class AggregateKind(NamedTuple):
     def includes(self, layer: AggregateLayer) -> bool:
         """Check whether `layer`, the stored record of a released aggregate, belongs to this category of aggregates.
 
-        A record can belong to several categories. A count of people also belongs to the category of row counts, because
-        it reveals the same group. A record written by Comity 0.4 can list several categories itself.
+        A record can belong to several categories, in two cases:
+
+        - A count of people also belongs to the category of row counts, because both counts reveal the same group of
+          rows.
+        - Comity 0.4 could list several categories in one record.
         """
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
@@ -158,21 +161,21 @@ class GroupedRows:
 class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """A site's stored record of one aggregate: which rows contributed to each group, and what was released.
 
-    Groups are called cells. Cell 0 contains all rows that don't contribute to the aggregate. A measure is a numeric
-    column that queries can sum.
+    Groups are numbered, and group 0 contains all rows that don't contribute to the aggregate. Below, a measure is a
+    numeric column that queries can sum.
 
     Attributes:
-        families, unit: the aggregate's category, as in `AggregateKind`. For an aggregate of a measure, the unit is
-            `values`, and a cell's count is its number of contributing rows.
-        planes: the lookup key of a stored array that maps each row number to its cell. See `pack_cell_labels`.
+        families, unit: the aggregate's category, such as the sums of one column (see `AggregateKind`). For an aggregate
+            of a measure, `unit` is `values`.
+        planes: the lookup key of a stored array that maps each row number to its group. See `pack_cell_labels`.
         amounts: for a measure, the lookup key of a stored array that maps each row number to the hash of its value.
-        totals: three numbers for each cell: its number of rows, its count of rows or people, and a checksum (the sum of
-            its hashed row numbers).
+        totals: three numbers for each group. The first is its number of rows. The second is its count, which is of rows
+            or people (always rows for a measure). The third is a checksum, the sum of its hashed row numbers.
         sampled: a legacy field, which is empty unless Comity 0.4 wrote the record.
-        shown: for each cell, whether its exact value is released.
-        ranges: the cells that are released as ranges.
-        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or histogram.
-            Empty in records written before Comity 0.6.0, where any exact cell may have been a sum.
+        shown: for each group, whether its exact value is released.
+        ranges: the groups that are released as ranges.
+        summed: for a measure, whether each group's sum was released, as opposed to only its count or histogram. Empty
+            in records written before Comity 0.6.0, in which any exactly released value may have been a sum.
     """
 
     families: tuple[str, ...]

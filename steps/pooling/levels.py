@@ -1,4 +1,7 @@
-"""Splits groups by the values of a measure, to find sums and variances that would reveal how often a value occurs."""
+"""Finds sums and variances that would reveal how often a value occurs in a numeric column.
+
+To do so, it splits each group of a pooled query into one subgroup for each distinct value.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ def split_by_value(measure: Measure, groups: GroupedRows) -> ValueSubgroups:
 
 
 def flag_countable_groups(measure: Measure, groups: GroupedRows, min_group_size: int) -> Array:
-    """Flag the groups with so few values that their sum and variance could reveal the count of a rare value."""
+    """Flag the groups for which a column's sum and variance could reveal how many people have a rare value.
+
+    This can happen if the column has only a few distinct values within the group.
+    """
     lengths = np.minimum(groups.sizes, _PREVIEW_ROWS)
     first = np.repeat(groups.bounds[:-1], lengths) + concatenate_ranges(lengths)
     preview = GroupedRows(groups.rows[first], groups.cell[first], groups.person[first], groups.end)

@@ -84,9 +84,9 @@ class Measure:
 
     @cached_property
     def is_category(self) -> bool:
-        """Whether the values are category codes that queries can also count.
+        """Whether this numeric column holds category codes, so that queries can also count the rows with each code.
 
-        A sum of such codes could reveal a suppressed count.
+        This matters because a sum of the codes could reveal a count that was suppressed.
         """
         column = self.column
         if column.values or (
@@ -108,7 +108,7 @@ class Measure:
 
     @cached_property
     def hashes(self) -> bytes:
-        """The hash of each row's value, indexed by the row's number in the response history."""
+        """The hash of each row's value, indexed by a row number that stays the same across table versions."""
         return self._compute_hashes()
 
     @cached_property

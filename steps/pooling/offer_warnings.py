@@ -12,7 +12,10 @@ from comity.steps.tables.duckdb_types import quote_identifier
 
 
 def describe_risks(table: SiteTable, min_group_size: int, excluded: Collection[str]) -> Iterator[str]:
-    """Yield warnings about the offered columns. `excluded` are the columns passed to `--without`."""
+    """Yield warnings about offered columns that will make pooled results inexact or could reveal rare values.
+
+    The columns in `excluded` are skipped, because the operator left them out of the offer with `--without`.
+    """
     columns = [
         column
         for column in table.terms.columns
@@ -42,7 +45,10 @@ def describe_risks(table: SiteTable, min_group_size: int, excluded: Collection[s
 
 
 def _has_small_group(table: SiteTable, column: Column, min_group_size: int) -> bool:
-    """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
+    """Check whether grouping by a column would produce a group with fewer people than the minimum group size.
+
+    For a quantity such as age, only two groups are considered: the rows that have a value, and those that don't.
+    """
     measure, name = table.measures.get(column.name), quote_identifier(column.name)
     is_category = measure is not None and measure.is_category
     fallback = (

@@ -102,8 +102,8 @@ def _uses_na_for_null(data: bytes, table: Table) -> bool:
 def _choose_decimal_format(with_point: Table, with_comma: Table) -> Table | None:
     """Choose between two parses of a CSV file: one with decimal points and one with decimal commas.
 
-    A column can prove which separator the file uses, as a value such as `1,5` does. Returns `None` if some column is
-    ambiguous and the other columns prove neither separator, or both.
+    Some values, such as `1,5`, prove which decimal separator the file uses. If a column can be read either way, the
+    other columns must prove exactly one separator. If they prove neither or both, the result is `None`.
     """
     if with_point.equals(with_comma):
         return with_point

@@ -309,10 +309,10 @@ def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole:
 
 
 def _propose_bins(pairs: Any, *, is_whole: bool) -> str:
-    """Return the TOML `bins` setting for a measure, or an empty string if the sample doesn't support any bins.
+    """Propose histogram bins for a numeric column, based on sample data, and return them as a TOML `bins` setting.
 
-    The bin edges are round numbers within the range that remains after excluding the people with the lowest and highest
-    values.
+    The people with the lowest and highest values are excluded first. The bin edges are round numbers within the range
+    of the remaining values. The result is an empty string if the sample doesn't support any bins.
     """
     extremes = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
     tail = max(GROUP_SIZE_MIN, len(extremes) // _TAIL_DIVISOR)

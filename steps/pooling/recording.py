@@ -28,8 +28,8 @@ def build_aggregates_output_spec(
 ) -> OutputSpec:
     """Build the output declaration for a step that writes a pooled query's aggregates.
 
-    Policy rules see the aggregates as a table with the columns that the query uses. `sources` maps those columns to
-    their names in the input.
+    The output is declared as a table with the columns that the query uses, so that policy rules can apply to those
+    columns. `sources` maps each of these columns to its name in the step's input table.
     """
     notes = [ColumnAnnotationSpec(name, sources=[sources[name]]) for name in plan.columns if name in sources]
     columns = list(plan.columns) or [COUNTS_COLUMN]
@@ -44,10 +44,10 @@ def require_unrestricted_output(
     Columns and people can't be removed from aggregates once they are computed. The permit must therefore meet all of
     these conditions:
 
-    - The step uses the normal execution mode, `staged`, and isn't isolated from production data.
+    - The step uses the normal execution mode (called `staged`), and isn't isolated from production data.
     - All columns are allowed.
-    - Every obligation replaces values or filters rows, and is in `applied_obligations`, the obligations that were
-      applied to the rows before aggregation.
+    - Every obligation either replaces values or filters rows.
+    - Every obligation was already applied to the rows before aggregation. `applied_obligations` lists those that were.
     """
     response = lifecycle.response
     if response.way != "staged" or response.apart:

@@ -26,9 +26,10 @@ _ACCEPTED_PRECEDENCE: Final = 2**62
 
 
 class RelatedSumsChecker:
-    """The differencing check for one response's sums of linearly related measures, run one measure at a time.
+    """A check that sums of related columns, as in `change = after - before`, can't be combined to isolate people.
 
-    If the checker is set to ignore history, it doesn't consider earlier responses.
+    An instance checks one response from a site, one column at a time. Sums from the site's earlier responses are
+    considered too, unless `ignore_history` is true.
     """
 
     def __init__(
@@ -55,8 +56,8 @@ class RelatedSumsChecker:
     def accept_safe_sums(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
         """Decide which groups' sums of the column `name` can be released without isolating people.
 
-        `layers` describes the new sums, and the result has a mask of the accepted groups for each item. The checker
-        remembers the accepted sums, and includes them when it tests other columns for the same response.
+        `layers` has one record for each new sum. For each record, the result has a mask of the accepted groups. The
+        checker remembers the accepted sums, and includes them when it tests other columns for the same response.
         """
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
         for refusals in self._run_differencing_tests(name, layers):
@@ -145,7 +146,10 @@ class RelatedSumsChecker:
         return np.bincount(labels[rows], minlength=layer.end) > 0
 
     def _flag_already_released(self, name: str, layer: AggregateLayer) -> Array:
-        """Flag the groups of a new sum (`layer`) that were already released with the same rows and the same values."""
+        """Flag each group whose sum of the column `name` was already released, over the same rows and values.
+
+        `layer` is the record of the newly requested sum, which says which rows are in each group.
+        """
         same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
         return np.isin(layer.fingerprints, [mark for old in same for mark in old.fingerprints[old.has_sum]])
 
@@ -166,9 +170,10 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
 def _restrict_context_to_rows(
     context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array
 ) -> LedgerContext:
-    """Return a copy of `context`, the accessor for stored aggregates, that hides all but some of the table's rows.
+    """Return a copy of `context` that hides all of a table's rows except the row numbers in `rows`.
 
-    When read through the copy, each aggregate in `layers` covers only the row numbers in `rows`.
+    `context` is the object that reads which rows each stored aggregate covers. The copy can read the aggregates in
+    `layers`.
     """
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}

@@ -122,9 +122,10 @@ class RelationFinder:
                     )
 
     def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
-        """For each column, yield a list of its name followed by the columns to try as its regression predictors.
+        """For each column in `names`, yield a list: the column's name, then the columns to try as its predictors.
 
-        The columns that are near it in `names` come first, followed by the columns that are most correlated with it.
+        The first predictors are the column's neighbors in `names`. The rest are the columns that correlate most
+        strongly with it.
         """
         sample = np.nan_to_num(_standardize(self._read_matrix(names, self._common_sample, np.nan))[0])
         for index, name in enumerate(names):
@@ -183,10 +184,10 @@ class _Regression:
         return self._is_valid_without_trimming()
 
     def _is_valid_without_trimming(self) -> bool:
-        """Check whether the regression still explains most rows if the outliers dropped by fitting are included.
+        """Check whether the regression still explains most rows if the outliers that fitting dropped are restored.
 
-        Rows in which the target column has its median value are ignored. Otherwise, two unrelated boolean columns that
-        are rarely true would appear to predict each other.
+        The check skips rows in which the predicted column equals its own median. Without that rule, two unrelated
+        boolean columns that are rarely true would appear to predict each other.
         """
         values = self._sample[:, [0, *self.predictors]]
         values = values[~np.isnan(values).any(1)]

@@ -63,15 +63,16 @@ COMMIT;
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
-    """The data that one draft response adds to a site's history of released aggregates when it is committed.
+    """The data that a draft response adds to a site's history of released aggregates, once the draft is committed.
 
     Attributes:
-        layers: one record (called a layer) for each aggregate in the response.
+        layers: one record for each aggregate in the response.
         arrays: the arrays that those records refer to, by key.
         latest: the ID of the newest record that was in the history when the draft was made.
         has_passed: whether the draft passed the check that aggregates can't be combined to isolate people. False for a
             draft made by Comity 0.4.
-        related: the history's labels for all columns that are linearly related to a column that the draft sums.
+        related: the columns that are linearly related to any column summed in the draft. Each is identified by the
+            label under which the history stores its sums.
     """
 
     memory: bytes
@@ -88,12 +89,12 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class RowNumbering:
-    """A reference to the ledger of an offered table. A ledger is the registry of a table's stable row numbers.
+    """A reference to an offered table's ledger, the registry that gives each row the same number in every version.
 
-    Ledgers are stored in the response history, which is the site's database of released aggregates.
+    Ledgers are stored in the site's database of released aggregates.
 
     Attributes:
-        memory: the ID of the response history.
+        memory: the ID of that database.
         ledger: the ID of the ledger.
         places: each column's index in the ledger.
         person: the index of the person ID column, if there is one.
@@ -188,11 +189,12 @@ class ResponseHistory:
             )
 
     def commit_draft(self, name: str) -> bool:
-        """Add the draft response saved under `name` to the history, and return whether the response may be sent.
+        """Record a draft response's aggregates as released, and return whether the response may be sent.
 
-        The draft is rejected if it conflicts with another response that was committed after the draft was made. A name
-        can be reused: a new draft is checked and added as usual, even if an earlier draft with the same name was
-        committed.
+        The draft is rejected if it conflicts with another response that was committed after the draft was made.
+
+        `name` is the name that the draft was saved under. A new draft may reuse the name of a committed draft, and is
+        then checked and recorded like any other.
         """
         with self._database:
             self._delete_expired_drafts()
@@ -268,8 +270,8 @@ class ResponseHistory:
         If aggregates were already released for the table, the result is `None` in either of these cases:
 
         - The rows can't be matched to the earlier version that has the same table name.
-        - The time zone `zone` puts rows on different dates than the earlier time zone did. Rows would shift between
-          date periods, so comparing sums over several periods could reveal the rows around one midnight.
+        - Converting timestamps to dates in the time zone `zone` gives different dates than before. Some rows near
+          midnight would move to another date period, so comparing old and new sums could reveal those rows.
         """
         if not columns:
             return None
@@ -344,10 +346,13 @@ class ResponseHistory:
         )
 
     def _can_commit(self, entry: HistoryEntry) -> bool:
-        """Check whether a draft's entry can still be committed to the response history.
+        """Check whether a draft response can still be added to the site's history of released aggregates.
 
-        The entry's table must still be in the history, the history must not be full, and the entry must pass the
-        differencing check together with the aggregates committed since it was drafted.
+        These conditions must all hold:
+
+        - The history still has the table that the draft was computed from.
+        - The history isn't full.
+        - The draft's aggregates can't isolate people when combined with those committed since the draft was made.
         """
         if not entry.has_passed:
             return False
@@ -416,9 +421,10 @@ class ResponseHistory:
         return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0
 
     def get_data_cut_mask(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
-        """Return a mask, indexed by row number, of the rows that a data cut includes, or `None` if the cut is lost.
+        """Return a mask, indexed by row number, of the rows that a data cut includes.
 
-        If `is_new` is true, the cut is first created from the table's current rows.
+        The result is `None` if the site has no stored record of the cut. If `is_new` is true, the cut is first created
+        from the table's current rows.
         """
         name, present = b"cut %d %s" % (ledger, cut.encode()), self._read_blob(b"present %d" % ledger)
         if is_new:

@@ -149,8 +149,8 @@ class RangeSqlBuilder:
     def build_row_selection_sql(self) -> str:
         """Return a query that applies HAVING, ORDER BY, and LIMIT to the pooled rows.
 
-        The query returns each remaining row's index (`place`), its sort position (`rank`), and whether it satisfies
-        HAVING for certain (`is_sure`).
+        For each remaining row, the query returns its index (`place`), its sort position (`rank`), and `is_sure`. Some
+        statistics are known only as ranges, so `is_sure` says whether HAVING holds for every value in those ranges.
         """
         compiled, keys = self.compiled, list[str]()
         for node, direction in compiled.order:

@@ -120,8 +120,10 @@ class RowLedger:
     ) -> None:
         """Store the hashes of a new table version in this registry of rows.
 
-        Two arguments are updated in place. In `numbers`, which holds each row's stable number, new rows are assigned a
-        number. In `column_indexes`, which maps column names to stored indexes, new columns are added.
+        Two arguments are updated in place:
+
+        - `numbers` holds the number that identifies each row across versions. New rows get their numbers here.
+        - `column_indexes` maps each column name to its index in the registry. New columns are added to it.
         """
         known_count, added = len(self.present), int((numbers < 0).sum())
         numbers[numbers < 0] = np.arange(known_count, known_count + added)

@@ -2,9 +2,9 @@
 
     python -m comity.steps.pooling.runner SETTINGS
 
-It reads the offered tables under their permits, and computes each response in a governed step. The step has two
-outputs: the extract (the table's rows after its policy rules are applied) and the response. Extracts exist only in
-memory.
+The subprocess reads the offered tables under their permits, and computes each response in a governed step. That step
+has two outputs. One is the response. The other is the offered table with the policy's restrictions applied, which the
+code calls the extract. The extract exists only in memory.
 """
 
 from __future__ import annotations
@@ -81,11 +81,11 @@ _POSITION_COLUMN: Final = "comity_row_position"
 
 @dataclass(frozen=True, slots=True)
 class _CachedExtract:
-    """The permitted rows of an offered table, cached in memory between queries.
+    """An offered table with its permit applied, cached in memory between pooled queries.
 
     Attributes:
-        cache_key: a hash of everything that the rows were derived from.
-        reads: the read requests that the node allowed when the table was loaded.
+        cache_key: a hash of everything that the cached rows were derived from.
+        reads: the step's requests to read its inputs, which the node allowed when the table was loaded.
     """
 
     cache_key: bytes
@@ -130,7 +130,10 @@ class SiteRunner(Runner):
             self._file, self._creates_data_cut = None, False
 
     def _open_history(self, data: OfferedData) -> ResponseHistory | None:
-        """Return an offer's response history, opening it if necessary, or `None` if the history is lost or full."""
+        """Return the database of aggregates that were released for an offered table, opening it if necessary.
+
+        The result is `None` if the database is missing or unusable, or has reached its size limit.
+        """
         if data.memory in self._histories and not Path(data.memory).exists():
             self._histories.pop(data.memory).close()
         if data.memory not in self._histories:
@@ -267,8 +270,8 @@ class SiteRunner(Runner):
     def _begin_step(self, data: OfferedData, request: StepRequest) -> StepLifecycle:
         """Request a permit for a site's step on an offered table, and start the step.
 
-        If the table is governed, the step first gets an additional output: the table's rows after policy rules are
-        applied.
+        If the table is governed, one more output is added to the request before it is sent. That output is the table
+        itself, with the policy's restrictions applied.
         """
         outputs, columns = list(request.outputs), self._list_offered_columns(data)
         if data.is_governed:
@@ -434,10 +437,10 @@ class SiteRunner(Runner):
 
 
 def _get_extract_name(data: OfferedData) -> str:
-    """Return the asset name that a site's step declares for the permitted rows of an offered table.
+    """Return the asset name of the step output that holds an offered table with policy restrictions applied.
 
-    If the offer is a plain file, this is the offered asset's own name. No earlier step has applied policy rules to such
-    a file, so the members must evaluate the rows under the rules for the offered asset.
+    If the site offered a plain file, the name is that of the offered asset itself. No earlier step has applied the
+    policy to such a file, so using the same name makes the members apply the offered asset's rules to this output.
     """
     return data.asset if data.table is None else build_extract_id(get_member_id(data.asset), data.asset)
 

@@ -1,6 +1,10 @@
 """Prepares a site's table once for many pooled queries, and runs each query's filter and grouping in DuckDB.
 
-Preparation converts the table to its definition, sorts it by person, and assigns stable row numbers.
+Preparation has three parts:
+
+- Convert the columns to the names and types that the coalition has defined for the table.
+- Sort the rows by person.
+- Give each row a number that stays the same across versions of the table.
 """
 
 from __future__ import annotations
@@ -149,7 +153,10 @@ class SiteTable:
 
     @cached_property
     def relations(self) -> RelationFinder:
-        """The linear relations between the table's measures and numeric keys."""
+        """A finder for linear relations among the table's numeric columns, such as `change = after - before`.
+
+        It covers both the columns that queries can sum and the numeric columns that they can group by.
+        """
         numeric: dict[str, NumericColumn] = {}
         for name, cells in self._cells.items():
             if name in self.measures:
@@ -173,9 +180,10 @@ class SiteTable:
         zone: str,
         has_same_dates: Callable[[str], bool],
     ) -> tuple[Array, Array]:
-        """Return each source row's person number and stable row number.
+        """Return two arrays for the rows of the table `source`: each row's person (as a number) and its row number.
 
-        If the response history can't number the rows, a row's number is its position in `source`.
+        Row numbers come from the site's history of released aggregates, and stay the same across table versions. If
+        that history can't supply them, each row's position in `source` is used instead.
         """
         numbers = np.arange(source.num_rows)
         person, ids = numbers + 1, None
@@ -209,7 +217,10 @@ class SiteTable:
         return person, numbers
 
     def _flag_rows_in_data_cut(self, cut: DataCut, history: ResponseHistory | None, numbers: Array) -> Array:
-        """Return a mask of the rows that the data cut includes, which is all false if the cut has been lost."""
+        """Return a mask of the rows that the data cut includes.
+
+        The mask is all false if the site has no record of which rows those are.
+        """
         by_number = None
         if history and self.numbering:
             by_number = history.get_data_cut_mask(cut.name, self.numbering.ledger, is_new=cut.is_new)
@@ -222,7 +233,10 @@ class SiteTable:
     def _hash_source_columns(
         self, source: Table, ids: Any, columns: Mapping[str, str], history: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
-        """Return the column hashes by which the response history recognizes rows, and the person ID column's name."""
+        """Hash each column's values, so that the table's rows can be matched to those of its earlier versions.
+
+        Returns a pair: the hashes by column name, and the name of the person ID column.
+        """
         offered = [name for column in self.terms.names if (name := find_site_column(source, column, columns))]
         # pandas and R write row positions to these columns, and a position doesn't identify a row.
         others = [

@@ -1,9 +1,10 @@
 """Builds and caches spans, which are used to check that aggregates can't be combined to isolate a few people.
 
-A span is the set of all linear combinations of one kind of released aggregate.
+A span is the set of all linear combinations of one kind of released aggregate, such as the sums of one column.
 
-This module also chooses which people the check covers, who are called the watched people. Leaving people out is safe:
-if a new aggregate differs from a combination of earlier ones only in unwatched people, `SpanExtension` rejects it.
+This module also chooses which people the check covers. The code calls them the watched people. The others are still
+protected: `SpanExtension` rejects a new aggregate if subtracting a combination of earlier aggregates would leave only
+rows of unwatched people.
 """
 
 from __future__ import annotations
@@ -106,10 +107,11 @@ class _SpanState(NamedTuple):
 
 
 class DraftedSpan(NamedTuple):
-    """A cached result of the disclosure check on a draft response, which avoids recomputing it later.
+    """A cached result of testing whether a draft response's aggregates could be combined to isolate people.
 
-    `state` contains all linear combinations of the aggregates whose IDs are in `aggregates`. It is reused if exactly
-    those aggregates end up being released.
+    `aggregates` holds the IDs of the aggregates that were already released or that passed the test. `state` represents
+    all of their linear combinations. If exactly those aggregates end up being released, `state` is reused instead of
+    recomputed.
     """
 
     state: _SpanState
@@ -130,10 +132,11 @@ class SpanBuilder:
     New aggregates are tested against the span to see whether they could help to isolate a few people.
 
     Args:
-        amounts: the lookup key of a stored array with the hash of each row's value. It is the default for aggregates
-            that Comity 0.4 recorded without such a key.
-        history: the records of released aggregates to use, instead of reading them from `store`. Because the span is
-            cached, the only change allowed to this list between uses is appending to it.
+        store: the site's database of released aggregates.
+        amounts: the lookup key of a stored array with the hash of each row's value. This array is used for aggregates
+            that Comity 0.4 recorded without a key of their own.
+        history: a list of released aggregates to use instead of those in `store`. The span is cached, so between uses
+            the caller may only append to this list.
     """
 
     def __init__(
@@ -162,9 +165,14 @@ class SpanBuilder:
     def evaluate_layers(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
         """Test whether new aggregates could be combined with released ones to isolate people.
 
-        `layers` has one record for each new aggregate. For each record, the result has an array with one verdict per
-        group. Only the groups that would be released exactly are tested, starting with the highest priority in
-        `precedence`. Nothing is recorded as released.
+        Only the groups that would be released exactly are tested. Nothing is recorded as released.
+
+        Args:
+            layers: one record for each new aggregate.
+            precedence: for each aggregate, the priority of each group. Higher priorities are tested first.
+
+        Returns:
+            For each aggregate, an array with one `IsolationVerdict` per group.
         """
         state, known_aggregates = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
         watch, verdicts = (
@@ -208,7 +216,8 @@ class SpanBuilder:
     def update_span(self) -> _SpanState:
         """Return the span (all linear combinations) of the released aggregates, updating the cache if it is stale.
 
-        The returned span passes the differencing check.
+        The returned span always passes the check that its aggregates can't isolate a few people. If necessary, people
+        who are already exposed are left out of that check.
         """
         state, drafted = (
             self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0),
@@ -250,11 +259,11 @@ class SpanBuilder:
         return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.excluded) > 0)
 
     def _exclude_exposed_persons(self, state: _SpanState) -> _SpanState:
-        """Leave people out of the isolation check, most exposed first, until the released aggregates pass it.
+        """Stop checking the people whom released aggregates already risk isolating, so that the check can pass.
 
-        The check tests whether aggregates can be combined to isolate a few people. Aggregates that were already
-        released can fail it for three reasons: Comity 0.4 released them, an approver waived the check, or the minimum
-        group size has since increased.
+        The check tests whether aggregates can be combined to isolate a few people. People are left out of it, starting
+        with those most at risk, until the released aggregates pass. Released aggregates can fail the check for three
+        reasons: Comity 0.4 released them, an approver waived the check, or the minimum group size has since increased.
         """
         while len(state.span.prints) < SPAN_AGGREGATES_MAX:
             exposed, excluded = (
@@ -276,8 +285,9 @@ class SpanBuilder:
 
         The current choice, `watch`, is normally returned unchanged. A new sample of people is drawn in two cases:
 
-        - The new aggregates alone split the rows into more than `ATOMS_MAX` distinct sets.
-        - The current sample contains too few of the people in one of the aggregates.
+        - Everyone is currently included, and the new aggregates' groups intersect in more than `ATOMS_MAX` distinct
+          sets of rows.
+        - The current sample contains too few people from one of the new aggregates' groups.
         """
         if watch.share == 1:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
@@ -320,7 +330,10 @@ class SpanBuilder:
         return hash_splitmix64(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
 
     def _build_watched_mask(self, watch: _WatchedPersons) -> Array:
-        """Return a mask, indexed by person, of the people that the differencing check covers."""
+        """Return a mask of the people to include when testing whether aggregates could isolate someone.
+
+        The mask is indexed by person number.
+        """
         watched = (
             self._compute_sampling_keys() < watch.share
             if watch.share < 1
@@ -342,11 +355,14 @@ class SpanBuilder:
         return find_distinct_pairs(labels[rows], self._context.owners[rows])
 
     def _compute_coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
-        """Return three per-row arrays: a coordinate, and the real and imaginary parts of a secret number.
+        """Compute an identifier (coordinate) and a secret complex number for each row of the table.
 
-        A row's coordinate identifies it in the vectors that represent aggregates. The secret complex numbers of an
-        aggregate's rows are summed to give a checksum for that aggregate. They have few enough bits that the sum is
-        exact.
+        Aggregates are represented as vectors, and a row's coordinate is its position in those vectors. Adding up the
+        secret numbers of an aggregate's rows gives a checksum for the aggregate. The secret numbers have few enough
+        bits that this sum is exact.
+
+        Returns:
+            Three arrays: the coordinates, the secret numbers' real parts, and their imaginary parts.
         """
         if amounts not in self._secrets:
             coordinates = np.arange(len(self._context.owners)) << 32
@@ -366,11 +382,13 @@ class SpanBuilder:
     ) -> tuple[Array, AggregateVectors]:
         """Find an aggregate's groups that would be released exactly for the first time, and build a vector for each.
 
-        Returns the group numbers and their 0/1 vectors, which show which rows each group includes. The vectors cover
-        only the rows flagged in the mask `watched`.
+        Args:
+            watched: a mask of the table rows that the vectors cover.
+            known_aggregates: the IDs of the groups that were already released. These are used only to return early if
+                no group is new.
 
-        `known_aggregates` holds the IDs of already released groups. It is only a shortcut for the case where no group
-        is new.
+        Returns:
+            The new groups' numbers, and a 0/1 vector for each group that shows which rows it includes.
         """
         if known_aggregates.issuperset(self._list_aggregate_ids(layer, layer.exact)):
             empty = np.zeros(0, np.int64)

@@ -43,8 +43,8 @@ class IsolationVerdict(IntEnum):
 class AggregateVectors(NamedTuple):
     """A set of aggregates as sparse 0/1 vectors that show which rows each aggregate includes.
 
-    Each row is identified by a coordinate, which is its row number times 2**32, plus the hash of its value. The vectors
-    include only the rows of the people who were selected for the disclosure check.
+    A row's position in a vector is called its coordinate, and equals `row_number * 2**32 + hash_of_value`. The check
+    that aggregates can't isolate anyone may cover only some people, and the vectors include only those people's rows.
 
     Attributes:
         aggregate, coordinate: parallel arrays with the aggregate index and the coordinate of each nonzero entry.
@@ -60,14 +60,16 @@ class AggregateVectors(NamedTuple):
 class Span(NamedTuple):
     """A basis for all linear combinations of one kind of released aggregate, such as the sums of one column.
 
-    It is used to test whether aggregates could be combined to isolate a few people. Each aggregate is a 0/1 vector with
-    one coordinate per tested row. Coordinates that occur in exactly the same aggregates form a set called an atom.
+    The basis is used to test whether aggregates could be combined to isolate a few people. Each aggregate is a 0/1
+    vector with one coordinate per tested row. Coordinates that occur in exactly the same aggregates form a set called
+    an atom.
 
     Attributes:
-        coordinates, atom: every coordinate that occurs in an aggregate, and the atom that it belongs to.
+        coordinates: every coordinate that occurs in an aggregate.
+        atom: the atom that each coordinate belongs to.
         members: for each aggregate in the basis, a bitmap of its atoms.
-        factor: a matrix whose rows combine the basis aggregates into an orthonormal basis. It is the inverse of a
-            factor of their Gram matrix.
+        factor: a matrix that transforms the basis into an orthonormal one. It is obtained by factoring the Gram matrix
+            of the basis vectors and inverting the factor.
         diagonal: the diagonal of the matrix that projects onto the span, with one representative entry per atom.
         prints: the checksums that identify the aggregates in the basis.
         left: the checksums of all released aggregates, including those that aren't in the basis.
@@ -96,9 +98,11 @@ EMPTY_SPAN: Final = Span(
 class SpanExtension:
     """A working copy of a `Span` (all linear combinations of released aggregates), for testing new aggregates.
 
-    A new aggregate is added only if it can't help to isolate a few people. The constructor takes the new aggregates in
-    batches (`layers`), and numbers them consecutively across the batches. It also regroups the rows into atoms, which
-    are sets of rows that contribute to exactly the same old and new aggregates.
+    A new aggregate is added only if it can't help to isolate a few people.
+
+    The constructor's `layers` argument holds the new aggregates in batches. The aggregates are numbered consecutively
+    across all batches. The constructor also splits the table's rows into sets called atoms: two rows share an atom if
+    they contribute to exactly the same aggregates, old and new.
     """
 
     def __init__(
@@ -154,9 +158,10 @@ class SpanExtension:
         )
 
     def add_aggregates(self, order: Array, *, is_released: bool = False) -> Array:
-        """Add each new aggregate that passes the differencing check, in the given order, and return all the verdicts.
+        """Test the new aggregates in the given order, and accept each one that can't help to isolate a few people.
 
-        If `is_released` is true, the aggregates were already released, so they are added without the check.
+        Returns an `IsolationVerdict` for each new aggregate. If `is_released` is true, the aggregates were already
+        released, so they are accepted without that test.
         """
         verdicts = np.zeros(len(self._new_fingerprints), np.uint8)
         rank_max = (
@@ -215,9 +220,10 @@ class SpanExtension:
         return vectors
 
     def _compute_residuals(self, vectors: Array) -> tuple[Array, Array]:
-        """Return each vector's residual, which is its component orthogonal to the span, and the weights used.
+        """Return the part of each vector that is not a linear combination of the aggregates accepted so far.
 
-        A residual equals the vector plus the weighted sum of the basis vectors.
+        The result is a pair of arrays, `(residuals, weights)`. Each residual is orthogonal to the basis of accepted
+        aggregates, and equals `vector + weights @ basis`.
         """
         rank, residuals = self._rank, vectors.astype(float)
         factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._capacity))
@@ -256,9 +262,9 @@ class SpanExtension:
         return basis.T @ basis
 
     def find_exposed_persons(self) -> Array:
-        """Return the people whom the aggregates risk isolating, with the most exposed first.
+        """Return the people whom a combination of the aggregates might isolate, starting with those most at risk.
 
-        The result is empty if the aggregates pass the differencing check.
+        The result is empty if no combination can isolate fewer people than the minimum group size.
         """
         merged = pd.factorize(self._merged)[0]
         if self._isolation.is_safe(merged, self._diagonal, partial(self._compute_projection, self._rank)):
@@ -291,10 +297,12 @@ def _iter_slices(length: int, size: int = _BATCH) -> Iterator[slice]:
 def _index_coordinates(
     known_coordinates: Array, layers: Sequence[AggregateVectors], rows: int
 ) -> tuple[Array, list[Array]]:
-    """Build one array of all vector coordinates (row identifiers) that a set of aggregates uses.
+    """Add the row identifiers (coordinates) that new aggregates use to the array `known_coordinates`.
 
-    Any coordinate in `layers` that is missing from `known_coordinates` is appended. Returns the extended array and, for
-    each item of `layers`, the positions of its coordinates in that array.
+    `layers` holds the new aggregates in batches. Only coordinates that aren't known yet are appended.
+
+    Returns:
+        The extended array, and for each batch, the positions of the batch's coordinates in that array.
     """
     latest = np.full(rows, -1)
     latest[known_coordinates >> 32] = np.arange(len(known_coordinates))

@@ -29,10 +29,13 @@ from comity.steps.pooling.group_and_filter_sql import require_key_or_measure
 def compute_statistic_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> PooledResult:
-    """Convert a result's aggregates into the statistics that the query asks for, with one value each per row.
+    """Compute the statistics that a pooled query asks for, such as averages, from the sites' aggregates.
 
-    `source` is the result to convert, and `pooled` is the combined result of all sites. Pass either the combined result
-    or a single site's result as `source`. Both arguments must have the same rows.
+    Each row of the result has one value per statistic.
+
+    Args:
+        source: the aggregates to compute from. These are either one site's aggregates or the same as `pooled`.
+        pooled: the combined aggregates of all sites, which must have the same rows as `source`.
     """
     if compiled.is_histogram:
         return replace(source, rows=tuple(_iter_histogram_rows(compiled, source, pooled)))

@@ -4,9 +4,9 @@ What enforcement requires depends on the permit:
 
 - If the permit withholds data, the output must be a table that Comity can remove that data from.
 - If the policy only has a column allowlist, Comity must be able to inspect the output.
-- If the asset's own definition declares the columns, Comity checks them only when it can inspect the output. However,
-  inspection is mandatory if the declaration omits a column that has a class, such as `personal`. Otherwise, the output
-  could contain that column without carrying its class.
+- If the asset's own definition declares the columns, inspection is normally optional, and Comity checks the columns
+  when it can. Inspection is mandatory if the declaration omits a column that has a class, such as `personal`. The
+  reason is that an uninspected output could still contain that column, and the column would lose its class.
 """
 
 from __future__ import annotations
@@ -49,12 +49,13 @@ class ValueSummary:
         names: the column names, or `None` if the value has no columns.
         rows: the number of rows, or 0 if they haven't been computed yet.
         had_data: whether the store is known to have contained data for this output before the write.
-        distinct: the number of distinct values in each column that an obligation uses. The row count alone isn't enough
-            to compare with the stored table, because a store may merge rows that have the same key.
+        distinct: the number of distinct values in each column that an obligation uses. These numbers are later compared
+            with the stored table. Comparing row counts isn't enough, because a store may merge rows that have the same
+            key.
         is_counted: whether the value is a table and `rows` is its row count.
         hashes: false if no digest should be computed for a Spark DataFrame.
-        count: a function to call after the write to count rows that aren't counted yet. `None` if they can't be
-            counted.
+        count: a function that returns the row count after the write, for use if `is_counted` is false. `None` if the
+            rows can't be counted.
     """
 
     restricted: RestrictedTable | None = None
@@ -84,10 +85,12 @@ class OutputUnderPermit:
     """A step's output together with its permit, used to decide whether Comity can enforce that permit.
 
     Attributes:
-        permitted: the permit for one of the output's partitions, preferring a partition that is restricted.
-        declared: the columns that the asset's definition declares. If there are none, the permit's columns come from a
-            policy's allowlist.
-        location: the declared location of the output's data, unless that is a table in a database or Spark.
+        permitted: the permit for one of the output's partitions. If any partition is restricted, a restricted one is
+            used.
+        declared: the columns that the asset's definition declares. If this is empty, any columns that the permit lists
+            come from a policy's allowlist.
+        location: the place where the asset declares that it writes its data. Not set if that place is a database table
+            or a Spark table.
     """
 
     response: StepResponse
@@ -101,10 +104,12 @@ class OutputUnderPermit:
 
     @property
     def is_strict(self) -> bool:
-        """Whether the permit withholds data, or limits the columns to a policy's allowlist.
+        """Whether the permit is strict, meaning that Comity refuses to record an output that it can't inspect.
 
-        If so, Comity refuses to record an output that it can't inspect. An allowlist alone counts only if the asset's
-        definition declares no columns.
+        A permit is strict in either of these cases:
+
+        - It withholds data.
+        - It limits the columns to a policy's allowlist, and the asset's definition declares no columns.
         """
         return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 
@@ -116,8 +121,11 @@ class OutputUnderPermit:
     def needs_declared_location(self, value_type: type) -> bool:
         """Check whether Comity must inspect the output's data at the location that the asset declares.
 
-        This applies if inspection is required and nothing is withheld, but the asset's function returns no data.
-        `value_type` is the type that the function returns.
+        This is true if all of these conditions hold:
+
+        - Comity must inspect the output's columns before recording it.
+        - The permit withholds nothing.
+        - The asset's function returns no data, judging by its return type, `value_type`.
         """
         return self.requires_inspection and not self.is_restricted and issubclass(value_type, NON_DATA_TYPES)
 

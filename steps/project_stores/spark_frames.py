@@ -218,10 +218,11 @@ def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], origina
 
 
 def release_checkpoint(frame: Any, loaded: Any) -> None:
-    """Free the Spark checkpoint behind a DataFrame that has been stored, unless it may still be in use.
+    """Free the Spark checkpoint behind a DataFrame that has been stored, unless the checkpoint may still be in use.
 
-    `loaded` is the value that was read back from the store. If that value reads from any checkpoint, nothing is freed
-    here. Spark then frees the checkpoint itself, some time after the last reference to it is gone.
+    `loaded` is the value that was read back from the store. If its query plan reads from any Spark checkpoint, this
+    function does nothing. In that case, Spark frees the DataFrame's checkpoint some time after nothing refers to it
+    anymore.
     """
     with contextlib.suppress(Exception):
         plan = loaded._jdf.queryExecution().analyzed().toString() if is_spark_batch_frame(loaded) else ""  # noqa: SLF001
@@ -241,10 +242,10 @@ def measure_spark_frame(frame: Any) -> MeasuredVersion:
 
 
 def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
-    """Mark the description of a hashed Spark DataFrame to show that Comity applied the permit to it.
+    """Note in a Spark DataFrame's metadata that Comity applied the permit to the DataFrame.
 
-    Returns a copy of `measurement` (the digest and related metadata) with a different media type. A description that
-    has any other media type than that of a plain Spark table is returned unchanged.
+    `measurement` holds the DataFrame's digest and metadata. If its media type is that of a plain Spark table, the
+    result is a copy whose media type says that the permit was applied. Otherwise, `measurement` is returned unchanged.
     """
     if measurement.media_type != build_engine_media_type(SparkEngine.dialect, is_applied=False):
         return measurement

@@ -71,10 +71,10 @@ partition key.
 
 @dataclass(frozen=True, slots=True)
 class ProjectStoreInput:
-    """An input asset in one of the project's own stores, which retain only one version. Implements `InputAsset`.
+    """An `InputAsset` in one of the project's own stores. Such a store retains only one version of the asset.
 
-    `content` is a function that takes a partition key and returns a pair: the partition's digest and metadata, and its
-    data if that was loaded.
+    `content` is a function that takes a partition key and returns a pair. The first item holds the partition's digest
+    and metadata. The second is the partition's data, if it was loaded.
     """
 
     name: str
@@ -97,11 +97,11 @@ class ProjectStoreInput:
 def measure_loaded_value(
     value: object, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
-    """Hash a value that was loaded from a store, and return its digest and metadata along with the value to use.
+    """Hash a value that was loaded from a store, and return a pair: `(measurement, value for the step to use)`.
 
-    If the value can't be hashed, the placeholder `UNBOUND` replaces the digest and metadata. A lazy query is executed
-    here, once, so that the step gets the same rows that were hashed. A Spark DataFrame is hashed in Spark, and only if
-    the callback `should_hash` returns true.
+    The measurement holds the digest and metadata, or is the placeholder `UNBOUND` if the value can't be hashed. A lazy
+    query is executed here, once, so that the step gets the same rows that were hashed. A Spark DataFrame is hashed in
+    Spark, and only if the callback `should_hash` returns true.
     """
     from comity.steps.storage.content_digest import compute_content_digest
     from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
@@ -174,9 +174,11 @@ def add_table_shape(
 ) -> MeasuredVersion:
     """Add a table's row count and column names to `measurement`, which holds the digest of the stored `value`.
 
-    The levels of a named pandas index count as columns. If `value` isn't a table, `measurement` is normally returned
-    unchanged. However, if the store saved only a reference to the data, such as a path, the result is `UNBOUND`, which
-    means that there is no digest.
+    The named levels of a pandas index count as columns. If `value` isn't a table, there are two possible results:
+
+    - If the store saved only a reference to the data, such as a path, the result is the placeholder `UNBOUND`, meaning
+      "no digest".
+    - Otherwise, `measurement` is returned unchanged.
 
     Raises:
         `UnwritableError`: if a column has no name.
@@ -249,7 +251,8 @@ def _is_from_file_manager(file: AnyPath, size: int) -> bool:
 def resolve_declared_location(location: DataLocation, partition: str) -> object:
     """Return the path of a partition at an asset's declared location.
 
-    If the location is a function that returns something other than a path, that value is returned instead.
+    An asset can declare its location as a user-supplied function, which is then called. If that function returns
+    something other than a path, its return value is passed on unchanged.
     """
     value: object = location
     if callable(location):
@@ -263,7 +266,9 @@ def resolve_declared_location(location: DataLocation, partition: str) -> object:
 def measure_declared_location(location: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
     """Hash one partition of an asset at its declared location, which is a path or a user-supplied function.
 
-    Returns a pair: the partition's digest and metadata, and the placeholder `UNREAD` instead of the data.
+    Returns:
+        A pair. The first item holds the partition's digest and metadata. The second is always the placeholder `UNREAD`,
+            which shows that no data is returned.
 
     Raises:
         OSError: if a file can't be read.

@@ -263,10 +263,10 @@ def verify_declared_location(
 def check_declared_location_if_written(
     output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> None:
-    """Check any data that an asset's function wrote directly to its declared location, besides returning a value.
+    """Check the data at an asset's declared location, in case the asset's function wrote there directly.
 
-    Raises `UnwritableError` if `verify_declared_location` rejects that data. Any other error is ignored, because it is
-    taken to mean that the function wrote nothing to the location.
+    This is for a function that also returns a value. If the data at the location fails the check against the permit,
+    `UnwritableError` is raised. Any other error is taken to mean that the function wrote nothing there, and is ignored.
     """
     try:
         if output.location is not None:
@@ -283,9 +283,10 @@ def check_declared_location_if_written(
 def verify_stored_table(
     measurement: MeasuredVersion, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
-    """Check a stored table against the permit, and add its row count and permitted columns to its description.
+    """Check a stored table against the permit, and return the table's digest and metadata.
 
-    `measurement` is that description, which holds the table's digest. An updated copy is returned.
+    The result is a copy of `measurement`, which already holds the digest, with the row count and the permitted columns
+    added.
 
     Raises:
         `UnwritableError`: if the table contains data that the permit doesn't allow.

@@ -43,9 +43,10 @@ from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_f
 
 
 class EngineTableLocation(AssetLocation):
-    """The location of an asset in a database or Spark table, which is written by a query or directly by the step.
+    """The location of an asset that is stored in a database table or a Spark table.
 
-    `inputs` are the input assets of the step.
+    The table is written either by a query that the step passes to Comity, or directly by the step's code. The
+    constructor's `inputs` argument lists the step's input assets.
     """
 
     def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
@@ -214,9 +215,9 @@ class _TableOutput(EngineOutput):
 
 
 def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
-    """Ask the node which governed assets are stored in a database table that the step reads without declaring.
+    """Ask the node whether a database table that the step reads holds governed assets, and return those assets.
 
-    `dataset` identifies the table. The result is empty if the step declares any of the assets in that table.
+    `dataset` identifies the table. The result is empty if the step declares any of the table's assets.
     """
     if dataset is None:
         return []
@@ -236,8 +237,8 @@ def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation |
 def _list_step_table_names(lifecycle: StepLifecycle) -> list[str]:
     """Return the table name of each of the step's input and output assets, such as `orders` for `raw/orders`.
 
-    These names keep the step's own tables from being mistaken for the child tables that the dlt loader creates for an
-    output.
+    The dlt loader stores an output's nested data in additional tables, called child tables. Comity uses the returned
+    names to avoid mistaking one of the step's assets for a child table.
     """
     assets = [entry.asset for entry in lifecycle.request.inputs] + [
         entry.asset for entry in lifecycle.request.outputs

@@ -49,11 +49,11 @@ def _build_partition_filter(asset: Asset) -> dict[str, str]:
 def measure_lake_input(
     lake: LakeSnapshot, recorded_media_type: str, get_new_snapshot: Callable[[], LakeSnapshot | None]
 ) -> tuple[MeasuredVersion, object]:
-    """Hash a Delta or Iceberg input with the method that its materialization record used.
+    """Hash a Delta or Iceberg input in the same way as it was hashed for its materialization record.
 
-    Returns a pair: the table's digest and metadata, and its rows. In place of the rows, the pair may contain a function
-    that reads them, to call after the digest is verified. That function raises an error if the table changes while it
-    is being read.
+    Returns a pair. The first item holds the table's digest and metadata. The second is either the rows or a function
+    that reads them. Call that function after the digest is verified. It raises an error if the table changes during the
+    read.
     """
     with translate_lake_errors():
         if recorded_media_type and not recorded_media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
@@ -103,8 +103,8 @@ def prepare_lake_output(
 ) -> LakeOutput | None:
     """Check that a Delta or Iceberg output can be written under its permit, before the step runs.
 
-    `load` is the user's function that returns the existing table. Returns the checked output, or `None` if calling
-    `load` gives no sign that the output is a Delta or Iceberg table.
+    `load` is the user's function that returns the existing table, and is called to find out what kind of table the
+    output is. The result is a `LakeOutput`, or `None` if the output doesn't appear to be a Delta or Iceberg table.
     """
     lake = None
     try:

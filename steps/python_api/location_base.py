@@ -42,7 +42,10 @@ class AssetLocation(ABC):
 
     @property
     def store(self) -> Store | None:
-        """The Comity store that contains the asset, or `None` if the location can't stage a version."""
+        """The Comity store that contains the asset, or `None` if the asset isn't in one of Comity's own stores.
+
+        Only those stores can stage a version, that is, hold it back until it has been checked.
+        """
         return None
 
     @abstractmethod
@@ -72,7 +75,10 @@ class AssetLocation(ABC):
         """Check that the output can be stored at this location, before the step runs."""
 
     def begin_output(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most locations need no preparation
-        """Before the step runs, perform the output checks that need the secret keys or filter lists of the permit."""
+        """Run the checks on this output that can't be done without the permit's secret keys or filter lists.
+
+        This is called before the step runs.
+        """
 
     def require_no_isolation(self, lifecycle: StepLifecycle, writer: str) -> None:
         """Raise `WriteRefused` if the output must be isolated from production data, as it must be in a preview.

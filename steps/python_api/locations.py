@@ -97,8 +97,8 @@ class StoreLocation(AssetLocation):
 class PartnerNodeLocation(AssetLocation):
     """The location of a partner's asset that is fetched from the partner's node.
 
-    The constructor's `limits` argument is a store. If it is a `Files` store, its settings limit the size of the table
-    that is fetched. Otherwise, the default limit applies.
+    The size of the fetched table is limited. If the constructor's `limits` argument is a `comity.Files` store, the
+    limit is that store's `partner_bytes_max`. For any other store, the default limit applies.
     """
 
     def __init__(self, asset: Asset, limits: Store) -> None:

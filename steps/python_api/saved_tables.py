@@ -26,7 +26,8 @@ from comity.steps.tables.subjects import collect_subjects
 class SavedTable(SavedOutput):
     """The permitted part of an output table, buffered in memory (or in Spark) until it is saved.
 
-    The constructor takes a callback that checks and measures the data after it has been saved.
+    The constructor's `verify_stored` argument is a callback that runs after the table is saved. It checks the stored
+    data against the permit, and returns the data's digest and metadata.
     """
 
     def __init__(

@@ -647,8 +647,8 @@ def _request_permit(
 def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecycle) -> Generator[None]:
     """Re-raise storage errors from the `with` block as `kind`, which is a subclass of `StepRefused`.
 
-    Most errors are converted by `translate_store_errors`. A failure to copy an asset to partners gets a different
-    message, because the new version was still recorded in that case.
+    Most errors are converted by `translate_store_errors`. A failure to copy an asset to partners is handled here
+    instead, because its message must say that the new version was still recorded.
     """
     try:
         yield

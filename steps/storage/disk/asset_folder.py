@@ -174,9 +174,13 @@ class AssetFolder:
         """Return the path of the file for one partition of an asset.
 
         On a case-insensitive disk, two partition keys could map to the same file. To prevent that, letters in a new
-        partition's file name are percent-encoded if the key has capital letters or the name is already taken. Existing
-        files keep their names. This encoding is never used in an exchange, because partners must be able to derive the
-        same file names.
+        partition's file name are percent-encoded in either of these cases:
+
+        - The partition key has capital letters.
+        - The unencoded name is already taken.
+
+        Existing files keep their names. Letters are never encoded in an exchange, because partners must be able to
+        derive the same file names.
 
         Raises:
             `ConfigError`: if the asset key and partition key don't form a valid path inside this folder.
@@ -198,9 +202,10 @@ class AssetFolder:
         return plain if is_usable else escaped
 
     def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
-        """Create an asset's staging directory before a partition is written.
+        """Create an asset's directory for uncommitted versions, before a partition is written.
 
-        `resolve_path` looks this directory up by its uppercase name to detect a case-insensitive disk.
+        `resolve_path` needs this directory to detect a case-insensitive disk: it tests whether the directory can also
+        be found under its name in uppercase.
         """
         if is_case_sensitive_name(partition):
             folder = self.root.joinpath(*map(validate_key_segment, asset))
@@ -251,9 +256,10 @@ class AssetFolder:
             flush_folder(path.parent)
 
     def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:
-        """Stage `data` (bytes, or a file to hard-link) as the next version of `path`, and return the staged path.
+        """Write an uncommitted (staged) next version of the file `path`, and return the staged file's path.
 
-        `commit_pending` commits the staged file once its `.comity` file of signed records has been staged too.
+        `data` is either bytes or a file to hard-link. `commit_pending` later commits the version, once a `.comity` file
+        with its signed records has been staged too.
         """
         staged_path = _generate_staged_path(path)
         if isinstance(data, bytes):
@@ -336,9 +342,9 @@ class AssetFolder:
             return True
 
     def commit_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
-        """Commit a version that the node has recorded, by making a copy of its file the current version of `path`.
+        """Commit a version that another process wrote and the node has recorded, by copying its file to `path`.
 
-        The original staged file is left in place, because the process that wrote it may still be running.
+        The uncommitted original is left in place, because the process that wrote it may still be running.
         """
         with _lock_parent_folder(path):
             generation = parse_generation(sidecar)
@@ -506,10 +512,13 @@ class AssetFolder:
         return folder / f"{get_short_name(path)}.{number:0{NUMBER_DIGITS}x}"
 
     def _delete_oldest_versions(self, path: Path, *, is_writer: bool = False) -> None:
-        """Delete the oldest versions beyond the retention limit, counting rolled-back versions separately.
+        """Delete a file's oldest versions beyond the retention limit.
 
-        If the limit is 0, nothing is deleted unless `is_writer` is true. A process that only reads the asset also has a
-        limit of 0, and must not delete versions that the writing process wants to keep.
+        The limit applies separately to rolled-back versions and to the others.
+
+        If the limit is 0, nothing is deleted unless `is_writer` says that this process writes the asset. The reason is
+        that processes that only read the asset have a limit of 0, and must not delete versions that the writing process
+        wants to keep.
         """
         if not self.versions and not is_writer:
             return
@@ -528,9 +537,10 @@ def get_sidecar_path(path: Path) -> Path:
 
 
 def require_no_alias(path: Path, asset: str, partition: str) -> None:
-    """Raise `FileError` if `path` resolves to another asset's or partition's file, as on a case-insensitive disk.
+    """Raise `FileError` if writing to `path` would overwrite the file of a different asset or partition.
 
-    `asset` is the asset's path, without the member's name.
+    This can happen on a case-insensitive disk. `asset` is the name of the asset to be written, without the member's
+    name.
     """
     stored = read_materialization_record(path)
     if stored is None:
@@ -593,10 +603,11 @@ def _delete_abandoned_files(path: Path) -> None:
 
 
 def has_writer_exited(staged_path: Path, now: float, age_reference: Path | None = None) -> bool:
-    """Check whether the process that wrote a staged file has exited.
+    """Check whether the process that wrote a staged (not yet committed) file has exited.
 
-    The process's lock file normally gives the answer. If it doesn't, the process is assumed to have exited once the
-    staged file is more than `ABANDONED_AFTER_S` seconds old. Pass `age_reference` to use the age of a different file.
+    The process's lock file normally shows this. If the lock file is inconclusive, the process is assumed to have exited
+    once the staged file is more than `ABANDONED_AFTER_S` seconds old. To use another file's age instead, pass that file
+    as `age_reference`.
     """
     has_exited = is_lock_abandoned(get_lock_path(staged_path))
     with contextlib.suppress(OSError):

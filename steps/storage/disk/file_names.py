@@ -42,8 +42,8 @@ def encode_partition_path(partition: str, max_length: int, *, escape_case: bool 
     A name longer than `max_length` is split into pieces, and all but the last become directories. Each directory name
     ends with `=`, so it can't collide with a partition's file name.
 
-    If `escape_case` is true, all capital letters and the key's first letter also become %XX. This keeps the name unique
-    on a case-insensitive disk.
+    If `escape_case` is true, more characters become %XX: every capital letter, and the first letter of the partition
+    key even if it is lowercase. This keeps the name unique on a case-insensitive disk.
     """
     name = urllib.parse.quote(partition, safe="")
     if escape_case and (first := re.search("[A-Za-z]", partition)):

@@ -103,9 +103,9 @@ F = TypeVar("F", InMemoryFile, LargeFile)
 
 
 def apply_salt(file: F, salt: bytes) -> F:
-    """Return a copy of an already hashed file object, with `salt` mixed into its digest.
+    """Return a copy of `file`, an object that holds a file and its digest, with `salt` mixed into the digest.
 
-    The object's digest must not be salted yet. The salt may be empty.
+    The original digest must be unsalted. `salt` may be empty.
     """
     return replace(file, digest=compute_salted_digest(file.digest, salt), salt=salt)
 

@@ -85,10 +85,10 @@ class SealedFile:
 def decrypt_chunks(
     path: Path, chunks: Iterable[bytes], key: bytes, context: bytes, size: int
 ) -> InMemoryFile:
-    """Decrypt a sequence of ciphertext chunks, and return the plaintext once the last chunk is verified.
+    """Decrypt a sealed file's chunks, and return the plaintext once the last chunk is verified.
 
-    Any plaintext after the first `size` bytes is the salt for the digest. Raises the same errors as
-    `SealedFile.decrypt`.
+    The first `size` decrypted bytes are the file's content. Any bytes after them are the salt that was used to compute
+    the content's digest. Raises the same errors as `SealedFile.decrypt`.
     """
     from cryptography.exceptions import InvalidTag
 
