@@ -83,7 +83,7 @@ def parse_materialization_record(sidecar: bytes) -> tuple[Header, Materializatio
 def compute_next_version_number(last: int, generation: Generation | None) -> int:
     """Return the number under which a store saves its next version.
 
-    This is the sequence number from the version's record (`generation`), but at least one more than `last`, the store's
-    highest number so far.
+    This is normally the sequence number in the version's materialization record, passed as `generation`. It is raised
+    if necessary to exceed `last`, the store's highest number so far.
     """
     return max(last + 1, generation.number if generation is not None else 0)

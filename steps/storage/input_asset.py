@@ -84,7 +84,7 @@ class InputAsset(Protocol[C]):
 
 @dataclass(frozen=True, slots=True)
 class StoredAsset:
-    """One of this organization's assets in a Comity store, where its key is `path`. Implements `InputAsset`."""
+    """An `InputAsset` for one of this organization's own assets in a Comity store. `path` is the asset's key."""
 
     name: str
     storage: Storage[Any, Any]

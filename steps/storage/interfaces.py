@@ -151,10 +151,10 @@ LAKE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.lake-table.v1"
 
 
 def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> MeasuredVersion:
-    """Flag a version's metadata to show that the stored table may still contain rows from earlier runs.
+    """Note in a version's metadata that the stored table may still contain rows from earlier runs.
 
-    If `has_older_rows` is true, the flag is appended to the media type in `measurement`. Metadata without a media type
-    needs no flag, because such a version is always assumed to contain older rows.
+    If `has_older_rows` is true, the result is a copy of the metadata, `measurement`, with a suffix added to its media
+    type. If there is no media type, nothing is added, because such a version is always assumed to contain older rows.
     """
     if has_older_rows and measurement.media_type:
         return replace(measurement, media_type=measurement.media_type + OLDER_ROWS_SUFFIX)
@@ -165,11 +165,11 @@ def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> Me
 class StoredVersion(Generic[C]):
     """A version that was read once from a store, with its sidecar (the signed records stored alongside it).
 
-    `C` is the type of the content in the store's own format.
+    The type parameter `C` is the type of the content, in the store's own format.
 
     Attributes:
-        digest: the SHA-256 hex digest of the version's bytes, or of their canonical form. If `salted` is true, the
-            salted digest.
+        digest: the SHA-256 hex digest of the version's bytes, or of their canonical form. It includes a salt if
+            `salted` is true.
         where: a description of the version's location, for messages.
         recovered: whether this read committed the version by completing an interrupted write.
         rows: the row count in the version's materialization record, if the version was verified.
@@ -177,8 +177,8 @@ class StoredVersion(Generic[C]):
         sealed: set while the content is still encrypted. It holds the file's header, and a function that takes a key
             and decrypts the content. Until decryption, `digest` and `size` are unverified.
         fetched: whether the content is a file that the writer's node sent.
-        unfiltered: for a directory, an alternative digest and size that include files created by Finder or Explorer, as
-            Comity 0.5.0 and earlier recorded them.
+        unfiltered: for a directory, a second digest and size that also cover the files that macOS Finder or Windows
+            Explorer added. Records from Comity 0.5.0 and earlier included those files.
     """
 
     content: C
@@ -279,12 +279,12 @@ class Storage(ABC, Generic[P, S]):
 
     @abstractmethod
     def import_written_table(self, written: Any, permitted: PermittedOutput | None = None) -> P:
-        """Prepare a table that the step has already written directly, such as a file, so that it can be staged.
+        """Import a table that the step has already written directly, such as a file, as the data for a new version.
 
         If the permit withholds any data, only the table's values are copied, without its metadata.
 
-        A table that can't be shown to satisfy its permit doesn't cause an error here. Instead, the error is stored in
-        the `permit_violation` attribute of the returned object, and `verify` raises it later.
+        If the table can't be shown to satisfy its permit, this method doesn't raise an error. It stores the error in
+        the result's `permit_violation` attribute, and `verify` raises that error later.
 
         Raises:
             `UnwritableError`: if the storage doesn't accept the table.
@@ -336,10 +336,10 @@ class Storage(ABC, Generic[P, S]):
 
     @abstractmethod
     def commit_version(self, slot: AssetPartition, staged: S, sidecar: bytes) -> None:
-        """Atomically replace the current version with a staged version that the node has recorded.
+        """Atomically replace the current version with a staged (uncommitted) version that the node has recorded.
 
-        If a later version is already current, the staged version is stored as an earlier version instead. Another
-        process may already have committed it.
+        If a later version is already current, the staged version is stored as an earlier version instead. It is not an
+        error if another process has already committed the staged version.
 
         Raises:
             `FileError`: if a file operation fails. The version stays staged, and the next process commits it.
@@ -386,10 +386,11 @@ class Storage(ABC, Generic[P, S]):
     def commit_recovered_version(
         self, slot: AssetPartition, staged: StoredVersion[Any], sidecar: bytes
     ) -> None:
-        """Commit a version that another process staged and that the node has recorded.
+        """Commit a version that the node has recorded, but that another process wrote and left uncommitted.
 
-        If the other process may still be running, its staged data is left in place. This is necessary
-        because the node's record could belong to a different staged version with the same content.
+        If that process may still be running, its uncommitted data is left in place, because the process may still need
+        it. Two writes can have identical content, so the node's record might be for the other write, while this one is
+        still in progress.
         """
 
     @abstractmethod

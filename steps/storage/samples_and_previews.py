@@ -24,15 +24,18 @@ def get_output_folder(response: StepResponse) -> str:
 
 
 def is_isolated_folder(folder: str) -> bool:
-    """Check whether `folder` stores results separately for later steps of the same preview or execution mode."""
+    """Check whether `folder` keeps a step's results apart from production data, where later steps can read them.
+
+    Such a folder belongs to a preview or an execution mode. The result is false for regular versions and for dry runs.
+    """
     return folder not in (IN_PLACE, "dry_run")
 
 
 def sample_rows(value: object) -> Table:
     """Return up to `SAMPLE_ROWS_MAX` evenly spaced rows of a table, starting with the first row.
 
-    The same table always produces the same sample. If the permit has an obligation about groups of rows, such as a
-    minimum group size, it is later checked against the sample rather than the whole table.
+    The same table always produces the same sample. Obligations about groups of rows, such as a minimum group size, are
+    later checked against the sample rather than the whole table.
 
     Raises:
         `UnwritableError`: if the value is not a table.

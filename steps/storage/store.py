@@ -1,6 +1,7 @@
-"""The base class of `comity.Files` and `comity.DuckDB`, including the limits on `versions` and ungoverned writes.
+"""Defines `Store`, the base class of `comity.Files` and `comity.DuckDB`.
 
-It is a step's interface to a store of tables: where an asset is written, how it is found, and how it is parsed.
+A step uses this class to find, parse, and write an asset's tables, including assets that no policy covers. The module
+also validates the stores' `versions` option, the number of earlier versions to retain.
 """
 
 from __future__ import annotations
@@ -59,10 +60,12 @@ class Store(ABC):
 
     @abstractmethod
     def get_partner_asset(self, name: str) -> InputAsset[Any]:
-        """Return a partner's asset as an input that is read from the partner's copies. `name` is the asset's full ID.
+        """Return a partner's asset as an input that is read from the files that the partner has shared.
+
+        `name` is the asset's full ID.
 
         Raises:
-            `ConfigError`: if the store has no copies from that partner.
+            `ConfigError`: if the store has no shared files from that partner.
         """
 
     def has_location_for(self, name: str) -> bool:
@@ -132,7 +135,7 @@ class Store(ABC):
         """Replace each reference to a directly written table, such as a `WrittenFile`, with the table's contents.
 
         `value` is what the step returned, and may be a mapping of several outputs. An unreadable file is replaced with
-        `None` instead of raising an error, because staging the file reports that error later.
+        `None`. No error is raised here, because the problem is reported later, when Comity tries to store the file.
         """
         if isinstance(value, Mapping):
             return {

@@ -327,12 +327,13 @@ class CsvSummary:
 
 @redact_errors
 def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
-    """Read a CSV table's column names and row count, plus the values of any requested `columns` that it has.
+    """Read a CSV table's column names and row count, plus the values of the selected columns.
 
     Args:
+        columns: the columns whose values to return. Names that aren't in the table are ignored.
         adopted: true if the step wrote the file directly, and false if Comity wrote it. If true, every column is read
             to confirm that the file is readable, and empty cells become null. If false, empty cells become empty
-            strings for the permit's checks.
+            strings when the values are checked against the permit.
 
     Raises:
         `UnwritableError`: if the bytes are not a valid CSV table, or two columns have the same name.

@@ -1,7 +1,7 @@
 """Counts the payment card numbers in a column.
 
-One in ten random numbers passes the Luhn check, so matches count only if they make up a large enough share of the
-column's long numbers.
+A card number is recognized by its Luhn checksum, but one in ten random numbers has a valid checksum too. Matches
+therefore count only if they make up a large enough share of all the column's numbers that are as long as a card number.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class CardNumberCounter:
             self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE_SIZE]
 
     def count(self) -> int:
-        """Return the number of distinct card numbers among the long numbers sampled from the column.
+        """Return the number of distinct card numbers in a sample of the column's 13- to 19-digit numbers.
 
         The result is 0 if so few numbers pass the card checksum that they could have passed by chance.
         """
@@ -98,7 +98,10 @@ class CardNumberCounter:
 
 
 def _find_number_starts(text: TextBytes) -> Any:
-    """Return the byte offsets where a long number starts that is not part of a larger token or a timestamp."""
+    """Return the byte offsets in `text` where a possible payment card number starts.
+
+    Digits that belong to a timestamp, or to a longer word or identifier, are skipped.
+    """
     chars, digit = text.chars, text.digit
     starts = text.find_positions(
         (-1, ~text.in_word), *((distance, digit) for distance in _COMMON_DIGIT_OFFSETS)

@@ -87,10 +87,11 @@ def matches_declared_type(actual: str, expected: str) -> bool:
 
 
 def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Table:
-    """Change an empty table's null-typed columns to strings, after the table was converted from pandas.
+    """Give the string type to the untyped columns of an empty Arrow table that was converted from pandas.
 
-    pandas stores strings as objects, so Arrow assigns the null type when there are no values to infer a type from. A
-    column is left unchanged if `declared` gives it a type other than string.
+    pandas stores strings as objects, so Arrow assigns its null type when there are no values to infer a type from.
+    `declared` maps column names to the types that the asset declares. A column that is declared as anything but a
+    string is left unchanged.
     """
     for position, field in enumerate(table.schema):
         if pa.types.is_null(field.type) and matches_declared_type(
@@ -121,12 +122,12 @@ def count_rows_outside_partition(
     """Count the rows that don't belong to a partition, based on their value in `column`.
 
     `expected` is the partition's key or time window. Null values count as outside the partition. Naive timestamps are
-    interpreted in the window's time zone. When daylight saving time ends and an hour repeats, a time in that hour
-    matches either occurrence.
+    interpreted in the window's time zone. When daylight saving time ends, one hour occurs twice. A naive timestamp in
+    that hour is inside the window if either occurrence is.
 
     Args:
-        typed: false if the values are strings, as pandas writes them to CSV. The string `7.0` then matches the key `7`,
-            and `True` matches `true`.
+        typed: false if the values are strings in the format that pandas writes to CSV. The string `7.0` then matches
+            the key `7`, and `True` matches `true`.
 
     Raises:
         `UnwritableError`: if a time window is expected but the column doesn't contain times.

@@ -69,10 +69,10 @@ def compute_column_shapes(value: object, names: Collection[str] | None = None) -
 
     A column that cannot be read gets the type `other`. Tables that aren't in memory are handled as follows:
 
-    - A lazy table is computed for the profile, in addition to any later use.
+    - A lazy table's query is run to build the profile, and runs again if the table is used later.
     - An Arrow batch reader isn't read, because it can be read only once.
-    - A DuckDB relation over a batch reader is read, which uses up the reader. To avoid that, call `tee_table` and pass
-      its first result.
+    - A DuckDB relation over a batch reader is read, which uses up the reader. To avoid that, duplicate the table with
+      `tee_table`, and pass the first of the two copies.
     """
     samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()

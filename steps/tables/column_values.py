@@ -173,12 +173,13 @@ def _is_exhausted(relation: Any) -> bool:
 
 
 def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
-    """Yield the columns of the tables in `value`, reading lazy queries and stored tables in batches.
+    """Yield the columns of the tables in `value`, running lazy queries and reading stored tables in batches.
 
-    Other values are handled as in `iter_in_memory_columns`.
+    Any other value is passed to `iter_in_memory_columns`.
 
     Raises:
-        `UnwritableError`: if a query fails, or would return no rows to the next reader.
+        `UnwritableError`: if a query fails. Also raised if a query can be read only once, because no rows would be left
+            for the code that reads it next.
     """
     if is_spark_batch_frame(frame := value.spark_frame if isinstance(value, InspectedTable) else value):
         yield from iter_in_memory_columns(frame.limit(ENGINE_ROWS).toPandas())

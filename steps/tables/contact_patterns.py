@@ -217,8 +217,12 @@ def _find_telephone_numbers(text: str) -> Iterator[str]:
 def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> str:
     """Extract a phone number from text that could also be arithmetic, such as a `+` followed by an amount.
 
-    Returns the digits of a valid phone number, or `""` if the text looks like arithmetic. If the `+` follows a word and
-    has a space on each side, `operand` is the last character of that word.
+    Args:
+        operand: for text of the form `word + 123`, with a space on each side of the `+`, the last character of the
+            word.
+
+    Returns:
+        The digits of a valid phone number, or `""` if the text looks like arithmetic.
     """
     if _DECIMAL.fullmatch(number_text):
         return ""
@@ -271,10 +275,10 @@ def _parse_phone_number(digits: str) -> Any:
 
 @cache
 def _is_possible_phone_length(start: str, digits: int) -> bool:
-    """Check whether a phone number can be `digits` digits long, given the country code that `start` begins with.
+    """Check whether a phone number's length, `digits`, is possible for its country code.
 
-    `start` contains only the number's first few digits. This function's results are cached, and the cache must never
-    store a whole phone number.
+    `start` contains only the number's first few digits, which include the country code. The whole number isn't passed
+    because this function's arguments are cached, and the cache must never store a whole phone number.
     """
     if digits not in _TELEPHONE_DIGITS:
         return False

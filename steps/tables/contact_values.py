@@ -130,7 +130,10 @@ def _iter_blocks(cells: Any) -> Iterator[Any]:
 
 
 def _join_candidates(snippets: Any, kind: ContactKind) -> str:
-    """Join the distinct snippets that may contain contact data of the given kind into one string."""
+    """Combine text snippets into one string to search for one kind of contact data, such as email addresses.
+
+    Duplicate snippets are dropped, as are those that a regular expression rules out.
+    """
     if not len(snippets):
         return ""
     snippets = pc.unique(snippets)
@@ -198,7 +201,10 @@ def classify_contact_value(text: str) -> ContactKind | None:
 
 
 def find_majority_contact_kind(texts: Any) -> ContactKind | None:
-    """Return the kind of contact data that at least half of a sample of `texts` matches, or `None`."""
+    """Return the kind of contact data, such as email addresses, that most of the strings in `texts` contain.
+
+    Only a sample of the strings is classified. The result is `None` unless at least half of the sample is of one kind.
+    """
     kinds = Counter[ContactKind | None](
         map(classify_contact_value, sample_non_null(texts, SAMPLE_CELLS).to_pylist())
     )
@@ -209,7 +215,10 @@ def find_majority_contact_kind(texts: Any) -> ContactKind | None:
 
 
 def extract_embedded_addresses(texts: Any) -> Any:
-    """Return the words that contain `@`, from those strings in `texts` that also contain other words."""
+    """Return the possible email addresses (words with `@`) that are embedded in longer strings in `texts`.
+
+    Strings that consist of a single word are skipped.
+    """
     data = concatenate_string_bytes(texts)
     if b"@" not in data or not any(char.encode() in data for char in _SEPARATORS):
         return texts[:0]

@@ -259,9 +259,9 @@ def has_regex_match(column: Any, pattern: str) -> bool:
 def looks_numeric_or_boolean(column: Any) -> bool:
     """Check whether a column of unquoted CSV cells should be read as numbers or Booleans instead of text.
 
-    Either all values must be numbers, or all must be Booleans. Any other column stays text, so that an `NA` in it
-    (which may mean Namibia) isn't read as missing. A column also stays text if parsing would lose digits, as with the
-    code `01067`.
+    Either all values must be numbers, or all must be Booleans. Any other column stays text, because `NA` in such a
+    column may mean Namibia rather than a missing value. A column also stays text if parsing would lose digits, such as
+    the leading zero of `01067`.
     """
     if _has_non_numeric_text(column.slice(0, _HEAD_ROWS)):
         return False
@@ -328,9 +328,10 @@ def serialize_table_to_csv(table: Any) -> bytes:
 
 
 def read_typed_frame(data: bytes) -> Any:
-    """Read a CSV file into a pandas DataFrame, using the types that its quoting marks and inferring the rest.
+    """Read a CSV file into a pandas DataFrame, using the file's quotes as hints about the column types.
 
-    This function raises the same errors as `read_csv_strings`.
+    Quoted cells are text. A column name with unnecessary quotes marks a column of times or exact decimals. All other
+    types are inferred. This function raises the same errors as `read_csv_strings`.
     """
     names = read_csv_header(data)
     frame = _read_with_inferred_types(data, names)
@@ -368,7 +369,10 @@ def get_quoted_columns(table: Any) -> list[str]:
 
 
 def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
-    """Rewrite a CSV file, quoting the cells of each text column in `columns` that would be misread as numbers."""
+    """Add quotes to a CSV file's text columns where readers would otherwise mistake the text for numbers.
+
+    `columns` lists the text columns.
+    """
     if not columns:
         return data
     names = read_csv_header(data)
@@ -450,8 +454,8 @@ def _is_temporal_or_decimal(kind: Any) -> bool:
 def _format_cells(column: Any, texts: Any) -> Any:
     """Format an Arrow column as CSV cells, quoting all values except numbers, Booleans, and times.
 
-    `texts` contains the column's values, already formatted as strings by pandas. Those strings are used unless the
-    column contains strings, dates, timestamps, or decimals, which Arrow formats instead.
+    Strings, dates, timestamps, and decimals are formatted by Arrow. For any other type, the cells come from `texts`,
+    which holds the same values as pandas formatted them.
     """
     column = decode_dictionary(column)
     kind = column.type

@@ -381,10 +381,14 @@ def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
 
 
 def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
-    """Return the most common number of cells per CSV row, and for each row, whether it fits the table.
+    """Measure how consistently a CSV file's rows form a table.
 
-    The table's width extends to the last column that has a value in a row of that most common length. A row fits if it
-    has at least that many cells, and no values beyond that width.
+    The table's width is taken from the rows that have the most common number of cells. It extends to the last column in
+    which any of those rows has a value. A row fits the table if it has enough cells to fill that width, and no values
+    beyond it.
+
+    Returns:
+        The most common number of cells per row, and a list that says whether each row fits.
     """
     below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
@@ -397,7 +401,11 @@ def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
 
 
 def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
-    """Return `file` with its separator set to the candidate that splits the most sampled rows consistently."""
+    """Detect a CSV file's field separator, and return a copy of `file` that uses it.
+
+    Each possible separator is tried on a sample of the rows. The one that splits the most rows into a consistent number
+    of columns is chosen.
+    """
     scores: dict[str, float] = {}
     for candidate in separator or _SEPARATORS:
         with contextlib.suppress(UnwritableError):
@@ -474,9 +482,9 @@ def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
 
 
 def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
-    """Return the columns that look numeric or Boolean, but are marked as text by quotes in the original file.
+    """Return the CSV columns that look numeric or Boolean, but are text because the original file quotes them.
 
-    `data` is the same table after normalization.
+    `table` is the original file, and `data` is the same file after conversion to comma-separated UTF-8.
     """
     names = csv_cells.read_csv_header(data)
     texts = csv_cells.read_csv_strings(data, names, names)
@@ -508,8 +516,8 @@ def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
 def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
     """Rewrite the numbers in a comma-separated CSV file to use decimal points and no thousands separators.
 
-    `decimal` is the decimal separator that the file uses, or empty if that is unknown. If it is unknown, finding a
-    number that would need rewriting raises an error instead.
+    `decimal` is the decimal separator that the file uses. If it is empty, the separator is unknown, so this function
+    raises an error for any number that would need rewriting.
 
     Returns:
         The rewritten CSV, and the names of the columns that changed.
@@ -566,13 +574,14 @@ def _is_numeric_column(column: Any, decimal_separator: str) -> bool:
 def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
     """Return an error if the first CSV row might not be a valid header, or `None` if it clearly is one.
 
-    A header is recognized by looking different from the rows below it, for example by having text above numbers. A row
-    is not a header if one of its cells resembles those below, like `4711` above `4712`. The exception is a series of
-    labels across the row, such as years, which can be column names.
+    A header must look different from the rows below it, for example by having text above numbers. A row is not a header
+    if one of its cells resembles those below, like `4711` above `4712`. However, a row whose cells form a series, such
+    as consecutive years, can still be a header.
 
     Args:
         header: whether the user has specified that the first row is the header.
-        units: whether the user has specified that the second row contains units, or `None` if unspecified.
+        units: whether the second row contains units of measurement, according to the user. `None` if the user didn't
+            say.
     """
     lines, cells = [line for line, _ in rows], [row for _, row in rows]
     roles: list[str] = []
@@ -679,11 +688,11 @@ def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", 
 def _can_be_column_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
     """Check whether the numbers and dates in a CSV row could be column names rather than data.
 
-    They could be in these cases:
+    The result is true in these cases:
 
-    - They are years.
-    - They form a series, such as 1, 2, 3.
-    - They are dates, and the cells below them are numbers.
+    - The values are years.
+    - The values form a series, such as 1, 2, 3.
+    - The values are dates, and the cells below them are numbers.
     """
     numbers: list[tuple[int, str]] = []
     for position, cell, others in values:

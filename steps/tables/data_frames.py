@@ -82,9 +82,10 @@ def with_table_kind(table: T, kind: str) -> T:
 
 
 def with_default_pandas_kind(table: Table) -> Table:
-    """Record in an Arrow table's metadata that it came from pandas, unless a table class is already recorded.
+    """Record in an Arrow table's metadata that the table came from pandas, unless another origin is recorded.
 
-    This restores an entry that stored files omit, because pandas is the default class.
+    The metadata normally names the Python class that the step returned, such as `polars.DataFrame`. Stored files omit
+    that entry for pandas, which is the default, so this function puts it back.
     """
     return table.replace_schema_metadata(
         {TABLE_KIND_KEY: PANDAS.encode(), **get_schema_metadata(table.schema)}
@@ -185,7 +186,7 @@ def convert_to_kind(table: object, kind: str) -> object:
 
 
 def disable_disk_spill(value: T) -> T:
-    """Stop DuckDB from spilling a relation to disk, and return the value. Other values are returned unchanged.
+    """Stop DuckDB from spilling data to disk if `value` is a DuckDB relation. Return `value` in either case.
 
     This is used for inputs that contain sealed data.
     """
@@ -197,7 +198,8 @@ def disable_disk_spill(value: T) -> T:
 def concat_partition_tables(tables: Sequence[Table]) -> Table:
     """Concatenate the Arrow tables of several partitions, promoting their columns to common types.
 
-    An empty string column may be a placeholder for any type, so it doesn't affect the resulting type.
+    If a partition has no rows, the type of its string columns may be only a placeholder. Those columns therefore don't
+    affect the resulting types.
 
     Raises:
         ArrowException: if a column has incompatible types.
@@ -264,10 +266,10 @@ def _concat_losslessly(tables: Sequence[Table]) -> Table:
 
 
 def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
-    """Combine several partitions' saved descriptions of their pandas index and column labels.
+    """Build one description of the original pandas index and column labels for several partitions' tables.
 
-    The result is the first partition's description, extended with the column labels of all the others. This is needed
-    because a pivot table can have different labels in each partition.
+    Each table has its own description in its metadata. The result is the first table's description, extended with the
+    column labels of all the others, because a pivot table can have different labels in each partition.
     """
     layouts = [layout for table in tables if (layout := read_layout(table.schema))]
     labels = {name: parts for layout in layouts for name, parts in layout.labels.items()}

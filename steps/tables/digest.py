@@ -98,7 +98,10 @@ def iter_canonical_bytes(table: Table) -> Iterator[Any]:
 
 
 def encode_header_fields(schema: Any) -> list[list[str]]:
-    """Return the `[name, type]` pairs for the header of the canonical encoding, given a schema of canonical types."""
+    """Return the `[name, type]` pair for each column, which form part of the data that a table's digest covers.
+
+    `schema` must already use the types that `cast_to_canonical_types` produces.
+    """
     return [[str(field.name), _get_canonical_type_name(field.type)] for field in schema]
 
 
@@ -255,9 +258,10 @@ class LargeTableHasher:
         self._threads.shutdown(cancel_futures=True)
 
     def hash_batches(self, tables: Iterable[Table]) -> Iterator[Table]:
-        """Yield a table's rows in fixed-size groups with canonical types, hashing each group in the background.
+        """Yield a table's rows in fixed-size groups, hashing each group in the background.
 
-        This method raises the same errors as `cast_to_canonical_types`.
+        Each group is first passed through `cast_to_canonical_types`, which converts columns to the types that digests
+        use. This method raises the same errors as that function.
         """
         for group in iter_even_batches(tables):
             canonical = cast_to_canonical_types(group)

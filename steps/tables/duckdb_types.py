@@ -115,7 +115,10 @@ def iter_leaf_types(duckdb_type: Any) -> Iterator[Any]:
 
 
 def get_type_marker(leaf: Any) -> str:
-    """Return the type name to save in metadata for a non-nested DuckDB type, or `""` if the Arrow type is enough."""
+    """Return the name of a non-nested DuckDB type, if Arrow can't represent that type exactly, or else `""`.
+
+    The name is saved in a table's metadata, so that the DuckDB type can be restored later.
+    """
     name = str(leaf).partition("(")[0]
     return name if name in _KNOWN_MARKERS else ""
 

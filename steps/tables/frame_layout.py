@@ -1,10 +1,10 @@
 """Flattens the index and column labels of a pandas DataFrame into plain columns, and restores them for readers.
 
 Index levels become ordinary columns, so that permits, checks, and records cover them. The original arrangement, called
-the layout, is saved in the Arrow schema metadata and only describes how to rearrange the columns.
+the layout, is saved in the Arrow schema metadata. The layout only describes how to rearrange the columns.
 
-A partner may have written that metadata, so it isn't trusted. An original column label, such as a number or a tuple, is
-restored only if `str(label)` equals the column's stored name.
+The layout isn't trusted, because a partner may have written it. For that reason, an original column label, such as a
+number or a tuple, is restored only if `str(label)` equals the column's stored name.
 """
 
 from __future__ import annotations
@@ -162,9 +162,10 @@ def with_layout(table: Any, layout: FrameLayout | None) -> Any:
 
 
 def _encode_label(label: object) -> list[_Label]:
-    """Encode a non-string pandas column label, such as a date or tuple, as a JSON list with one item per level.
+    """Encode a non-string pandas column label, such as a date or tuple, as a JSON list.
 
-    Returns `[]` if the label is a string, which needs no encoding, or has an unsupported type.
+    A tuple (a `MultiIndex` label) gives one item per element, and any other label gives a single item. The result is
+    `[]` for a string label, which needs no encoding, and for a label of an unsupported type.
     """
     if isinstance(label, str):
         return []

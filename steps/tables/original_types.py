@@ -39,7 +39,10 @@ def serialize_column_types(table: Table) -> str:
 
 
 class ColumnTypeCollector:
-    """A collector of a large table's column types, whose categories are complete only after all batches are seen."""
+    """A collector that records a large table's column types as the table's batches are processed.
+
+    A categorical column's type includes its categories, so the type is complete only after the last batch.
+    """
 
     def __init__(self, schema: Any) -> None:
         self._empty = schema.empty_table()

@@ -107,9 +107,13 @@ def get_schema_metadata(schema: Any) -> dict[bytes, bytes]:
 
 
 def build_stored_metadata(schema: Any) -> dict[str, str] | None:
-    """Return the subset of a schema's metadata that is stored with a table, or `None` if the subset is empty.
+    """Return the part of an Arrow schema's metadata to store with a table, or `None` if there is nothing to store.
 
-    It consists of the table's class, its pandas layout, and the type information that Arrow can't express.
+    These entries are kept:
+
+    - The table's Python class, such as `polars.DataFrame`.
+    - The description of its original pandas index and column labels.
+    - The type information that Arrow can't express.
     """
     entries = _index_column_entries(schema.pandas_metadata)
     described_fields = [(field, entries[field.name]) for field in schema if field.name in entries]
@@ -228,8 +232,11 @@ def _build_pandas_metadata(metadata: Mapping[str, Any], columns: list[dict[str, 
 def strip_sensitive_metadata(table: Any) -> Any:
     """Remove the metadata that could contain withheld values from an Arrow table.
 
-    This removes pandas `attrs`, Comity's hints for restoring types such as categories, and the names of the pandas
-    column index's levels.
+    Three things are removed:
+
+    - The pandas `attrs`.
+    - Comity's hints for restoring column types, such as lists of categories.
+    - The level names of the pandas column index (`DataFrame.columns.names`).
     """
     layout = read_layout(table.schema)
     removed = (b"PANDAS_ATTRS", TYPE_HINTS_KEY, LAYOUT_KEY)
@@ -335,7 +342,10 @@ def _is_pair(value: Any) -> bool:
 
 
 def _is_value_preserved(original: object, converted: object) -> bool:
-    """Check whether a value is unchanged after conversion to Arrow. A result of `None` counts as unchanged."""
+    """Check whether a value survived conversion to Arrow unchanged.
+
+    A value that was converted to `None` counts as unchanged.
+    """
     if isinstance(converted, dict):
         fields = cast("Mapping[object, object]", original)
         return all(

@@ -111,9 +111,10 @@ class ParquetReader:
     def _iter_batches_in_both_units(
         self, rows: int, columns: Sequence[str] | None, coarse_columns: Sequence[str]
     ) -> Iterator[tuple[Any, Any]]:
-        """Yield pairs of batches that contain the same rows, read with nanosecond and with microsecond timestamps.
+        """Read the file twice, with nanosecond and with microsecond timestamps, and yield pairs of matching batches.
 
-        The batches are realigned, because Arrow may split them differently for different sets of columns.
+        The two reads can select different columns, so Arrow may split them into batches differently. The batches are
+        therefore re-split, so that both batches in a pair contain the same rows.
         """
         coarse = self._microsecond_file.iter_batches(batch_size=rows, columns=coarse_columns)
         buffered = pa.Table.from_batches([], self._microsecond_file.schema_arrow).select(coarse_columns)
@@ -152,7 +153,8 @@ class ParquetReader:
     def to_arrow_dataset(self, schema: Any) -> Any:
         """Return the columns in `schema` as an Arrow dataset.
 
-        The dataset is read lazily, unless the file needs both nanosecond and microsecond timestamps.
+        The dataset is normally lazy. It is read into memory if no single timestamp unit suits the whole file: some
+        timestamps are outside the range of nanosecond timestamps, while some need nanosecond precision.
         """
         datasets: Any = importlib.import_module("pyarrow.dataset")
         if self.int96_scan.out_of_range_columns and self.int96_scan.has_nanoseconds:

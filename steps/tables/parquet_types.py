@@ -50,10 +50,10 @@ def is_plain_extension_type(data_type: Any) -> bool:
 
 
 def unify_categories(column: Any) -> Any:
-    """Combine the chunks of a dictionary column into one array with a single dictionary.
+    """Combine the chunks of a dictionary-encoded Arrow column into one array with a single dictionary.
 
-    Equal dictionaries are handled separately, because Arrow can't unify dictionaries of intervals even if they are
-    equal.
+    If all chunks have equal dictionaries, their indices are concatenated directly. This avoids Arrow's
+    `unify_dictionaries`, which fails for dictionaries of intervals even if they are equal.
     """
     chunks = [chunk for chunk in column.chunks if len(chunk)] or column.chunks or [pa.nulls(0, column.type)]
     if all(chunk.dictionary.equals(chunks[0].dictionary) for chunk in chunks[1:]):
@@ -198,8 +198,9 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
 def _encode_as_integers(parts: list[Any], category_parts: list[Any]) -> Any:
     """Encode values that have several parts, such as an interval's two bounds, as one integer each.
 
-    `parts` has one array per part, and `category_parts` lists the allowed values for each part. The integer combines
-    each part's position in its list. It is null if any part isn't in its list.
+    `parts` has one array per part, and `category_parts` has a list of allowed values for each part. Each part of a
+    value is looked up in the corresponding list, and the positions found are combined into one integer. The integer is
+    null if any lookup fails.
     """
     numbers = pa.scalar(0, pa.int64())
     for part, category_values in zip(parts, category_parts, strict=True):

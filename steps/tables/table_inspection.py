@@ -147,7 +147,7 @@ def inspect_table_value(value: Any) -> InspectedTable | None:
 
 
 def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
-    """Prepare to count a lazy table's rows without preventing it from being written.
+    """Set up a row count for a lazy table, without consuming the rows before they are written.
 
     Returns a pair: the table to write in place of `value`, and a function to call after the write to get the row count.
     The function is `None` if `value` contains no table.

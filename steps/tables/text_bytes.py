@@ -58,7 +58,10 @@ class TextBytes:
         return self._extract_words(positions, with_groups=False)
 
     def extract_phone_candidates(self) -> Any:
-        """Return the words that have a `+` before a number, together with the digit groups that follow them."""
+        """Return the snippets that may be international phone numbers.
+
+        A snippet is a word that has a `+` before a number, plus any groups of digits that follow the word.
+        """
         if b"+" not in self.data:
             return self._extract_words([], with_groups=True)
         first = _is_in_range(self.chars, "1", "9") | (self.chars == ord("("))
@@ -71,7 +74,11 @@ class TextBytes:
         )
 
     def extract_iban_candidates(self) -> Any:
-        """Return the words that start with a country code and check digits, with the groups that follow."""
+        """Return the snippets that may be IBANs.
+
+        A snippet is a word that starts with a country code and check digits, plus any groups of characters that follow
+        the word, as in `DE89 3704 0044`.
+        """
         letter, digit = self.letter, self.digit
         may_precede = ~self.in_word
         may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
@@ -97,11 +104,12 @@ class TextBytes:
     ) -> Any:
         """Return the words that contain the given byte positions, as an Arrow array.
 
-        A space normally ends a word. The exceptions are:
+        A space normally ends a word, except in these cases:
 
-        - A space whose position is listed in `joined`.
-        - With `with_groups`, a space at most 11 bytes after a digit. This keeps a number that is written in groups
-          together. If `multiline` is also true, the same applies to line breaks and tabs.
+        - The space's position is listed in `joined`.
+        - `with_groups` is true, and the space comes at most 11 bytes after a digit. This keeps a number such as
+          `+49 30 1234` in one piece. If `multiline` is also true, line breaks and tabs are treated like spaces in this
+          rule.
         """
         if not len(positions):
             return pa.array([], pa.large_binary())

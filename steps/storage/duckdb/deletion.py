@@ -1,8 +1,10 @@
-"""Deletes the asset versions that a withdrawal of consent has made out of date from a DuckDB store.
+"""Deletes out-of-date asset versions from a DuckDB store, after a person has withdrawn consent.
 
-This includes the store's separate databases for previews and non-default execution modes. Dropping a table leaves its
-rows in the file, so the whole database is rewritten. Each deleted version keeps its row in the `comity.versions` table.
-That row prevents an earlier version from becoming current, and lets a retry find the deleted version again.
+The versions are also deleted from the store's separate databases for previews and non-default execution modes. Dropping
+a table leaves its data in the file, so the whole database is rewritten.
+
+A deleted version stays listed in the `comity.versions` table. That entry prevents an earlier version from becoming
+current, and lets a retry find the deleted version again.
 """
 
 from __future__ import annotations
@@ -35,14 +37,14 @@ from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 @dataclass(slots=True)
 class OutOfDateTables:
-    """The DuckDB tables that still store one version that a withdrawal of consent has made out of date.
+    """The DuckDB tables that still store one asset version that is out of date because someone withdrew consent.
 
     Attributes:
         tables: a mapping from database file to the version's remaining tables in that file. Every database that stores
             the version's partition has an entry, even if no tables remain.
         slot: the asset and partition under which these databases store the version.
-        skip_reason: set if the version's rows may also be in a table that isn't listed, to explain why. In that case,
-            none of the version's tables are deleted.
+        skip_reason: an explanation of why the version's rows may also be in a table that `tables` doesn't list. It is
+            normally empty. If it is set, none of the version's tables are deleted.
     """
 
     version: OutOfDateVersion
@@ -57,9 +59,10 @@ class OutOfDateTables:
 def find_out_of_date_tables(
     store: Path, outdated: Mapping[tuple[str, str, int], OutOfDateVersion]
 ) -> list[OutOfDateTables]:
-    """Find the DuckDB tables that still store versions that a withdrawal of consent has made out of date.
+    """Find the DuckDB tables that still store asset versions that are out of date because someone withdrew consent.
 
-    The result has an item for each such version whose partition is in the store, even if none of its tables remain.
+    The result has one item per out-of-date version, provided that the store contains the version's partition. A version
+    is included even if its tables are already gone.
 
     Args:
         outdated: the out-of-date versions, keyed by asset, partition, and version sequence number.

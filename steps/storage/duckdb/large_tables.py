@@ -1,7 +1,7 @@
 """Reads and writes large DuckDB tables in batches, without loading a whole table into memory.
 
-Large tables use a different digest than small tables (docs/spec/table.md), so the table name of a large version starts
-with `large_`.
+Large tables are hashed with a different method than small tables (docs/spec/table.md). To show which method applies, a
+large version is stored in a database table whose name starts with `large_`.
 """
 
 from __future__ import annotations

@@ -100,15 +100,17 @@ class WrittenTable:
 
 @dataclass(frozen=True, slots=True)
 class PreparedTable:
-    """A table that is ready to be staged in DuckDB.
+    """A table that is ready to be written to DuckDB as a staged (not yet committed) version.
 
     A small table has been converted to the types that the database stores. A large table is left unchanged.
 
     Attributes:
-        types: the table's original column types, serialized. For a large table, they are known only after it is
+        types: the table's original column types, serialized. A large table's types are known only after the table is
             written.
-        permit_violation: the error that explains how the table exceeds its permit. If it is set, no rows are written.
-        restricted: always `None`, because this store never removes data from a table that the step wrote directly.
+        permit_violation: an error that explains how the table contains more than its permit allows. If this is set, no
+            rows are written.
+        restricted: always `None`. The file store uses this attribute to report data that it removed from a table that
+            the step wrote directly, but the DuckDB store never removes such data.
     """
 
     table: Table | BatchedTable
@@ -174,9 +176,9 @@ class _Transaction:
 
 @dataclass(frozen=True, slots=True)
 class _ReadAheadBuffer:
-    """The partitions that are about to be read, and the versions prefetched for them.
+    """A buffer that lists the partitions that a step is about to read, and holds the versions prefetched for them.
 
-    Each prefetched version is returned only once.
+    A prefetched version is removed from the buffer when it is read.
     """
 
     pending: list[AssetPartition]
@@ -390,9 +392,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
 
     def _commit_version(self, txn: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
-        """Commit the staged version that is stored in the table `name`, and return whether that succeeded.
+        """Commit the uncommitted version whose rows are in the table `name`, and return whether that succeeded.
 
-        It also counts as success if the version was already committed, or if a later version has superseded it.
+        The result is also true if the version was already committed, or if a later version has superseded it.
         """
         new = parse_generation(sidecar)
         versions = list_partition_versions(txn.connection, slot, sidecars=False)
@@ -539,9 +541,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             return None
 
     def _require_distinct_catalog_name(self, slot: AssetPartition) -> None:
-        """Raise `ConfigError` if the database file is named like the asset's schema or one of Comity's schemas.
+        """Raise `ConfigError` if the database file has the same name as a schema that the store needs.
 
-        DuckDB names the catalog after the file, and would confuse the catalog with the schema.
+        Those schemas are the one for the asset's view and Comity's own. DuckDB names a database's catalog after its
+        file, and would confuse the catalog with a schema of the same name.
         """
         schema, catalog = get_asset_view(slot.path).schema, get_catalog_name(self.path)
         for name in (COMITY_SCHEMA, VERSIONS_SCHEMA, schema):

@@ -8,9 +8,9 @@ A staged version, which is written but not yet committed, has the number 0. Comm
 order, using the sequence numbers from their materialization records where possible. The current version is the
 highest-numbered version that was not rolled back. The other versions are kept for rollbacks.
 
-To commit a version, the store assigns it a number and recreates the view in one transaction, without moving any rows.
-If a different process commits the version than the one that wrote it, `comity.versions` keeps the staged row alongside
-the committed row, and both point to the same table.
+To commit a version, the store assigns it a number and recreates the view in one transaction, without moving any data.
+Sometimes one process stages a version and another process commits it. `comity.versions` then lists the version twice,
+as staged and as committed, and both entries point to the same table.
 
 The view of a partitioned asset contains all partitions, with their keys in the `comity_partition` column.
 
@@ -242,9 +242,9 @@ def require_view_name_available(
     """Check that the name of an asset's view doesn't conflict with another asset, table, or view.
 
     Args:
-        staged_after_ms: also consider assets with versions staged since this time, because those versions may still be
-            committed.
-        tables_exist: whether the version-tracking tables are already known to exist.
+        staged_after_ms: a cutoff time. An asset that has only uncommitted versions counts as a conflict if one of them
+            was written since this time, because that version may still be committed.
+        tables_exist: whether Comity's version-tracking tables are already known to exist.
 
     Raises:
         `ConfigError`: if the name is used by another asset, or by a table or view that Comity didn't create.
@@ -358,9 +358,11 @@ def commit_version(
 ) -> None:
     """Commit a staged version by giving it a version number, which normally makes it the current version.
 
-    If a later version is already current, the new version gets a lower number than that one. Only `retain_count`
-    earlier versions are kept. This function adds a row to `comity.versions`, and doesn't remove the row for the staged
-    version. The caller must call `recreate_view` afterward.
+    If a later version is already current, it stays current, and the staged version gets a lower number. Besides the
+    current version, only `retain_count` earlier versions are kept.
+
+    This function adds an entry for the committed version to `comity.versions`, and leaves the staged entry in place.
+    The caller must call `recreate_view` afterward.
 
     Args:
         versions: the partition's committed versions.

@@ -109,9 +109,10 @@ class BucketExchange:
                     filesystem.rm_file(f"{folder}/{old_digest}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
-        """Delete versions of the partners' copy `name` by digest, and return the digests that were found.
+        """Delete the versions of a shared file that have the given `digests`, and return the digests found.
 
-        If `with_sidecar` is true, the copy's file of signed records is deleted too, after the data.
+        `name` is the file's path relative to the exchange. If `with_sidecar` is true, the accompanying file of signed
+        records is deleted too, after the data.
 
         Raises:
             `FileError`: if the object store rejects a request, or may still retain the data.
@@ -161,10 +162,10 @@ class BucketExchange:
             return sorted(path.rpartition("/")[2] for path in deleted)
 
     def delete_earlier_versions(self, name: str, digest: str, *, unless_prefix: bytes) -> None:
-        """Delete the earlier data of the partners' copy `name`, keeping only the version with the given `digest`.
+        """Delete the earlier versions of a shared file, keeping the version that has the given `digest`.
 
-        In S3, noncurrent object versions are deleted too. Any object whose content starts with the bytes
-        `unless_prefix` is kept.
+        `name` is the file's path relative to the exchange. In S3, noncurrent object versions are deleted too. An object
+        is never deleted if its content starts with the bytes in `unless_prefix`.
         """
         from comity.steps.storage.exchange.object_versions import (
             S3_PERMISSIONS_HINT,

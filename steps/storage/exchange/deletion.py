@@ -30,7 +30,9 @@ def delete_copies(
     source_path: Path,
     outdated: Sequence[OutOfDateVersion],
 ) -> int:
-    """Delete the copies of one partition's out-of-date versions from all shared locations, and notify the node.
+    """Delete one partition's out-of-date versions from every location shared with partners, and notify the node.
+
+    A version is out of date if it may contain data about someone who has since withdrawn consent.
 
     Args:
         names: the relative paths that the partition's copy may have in a shared location.
@@ -104,10 +106,10 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 def _delete_out_of_date_copy(
     exchange: Exchange, name: str, outdated: Sequence[OutOfDateVersion]
 ) -> Iterator[OutOfDateVersion]:
-    """Delete the partners' copy at the relative path `name` if it is one of the `outdated` versions.
+    """Delete a file from an exchange if it holds one of the versions in `outdated`, and yield each deleted version.
 
-    A bucket may also hold data from earlier versions of the copy. Any such data that belongs to an `outdated` version
-    is deleted too. Each deleted version is yielded.
+    `name` is the file's path relative to the exchange. A bucket may also retain earlier versions of the file, and those
+    that are in `outdated` are deleted too.
     """
     record = parse_materialization_record(exchange.read_sidecar(name) or b"")
     version_key = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
@@ -140,7 +142,10 @@ def _delete_out_of_date_copy(
 
 
 def _unlink_copy_and_sidecar(root: Path, path: Path) -> bool:
-    """Delete a copy and then its sidecar, and return whether the copy existed."""
+    """Delete a file from a directory that is shared with partners, and return whether the file existed.
+
+    Its sidecar, the accompanying file of signed records, is deleted afterward.
+    """
     existed = False
     # A symbolic link in a shared directory could point to the organization's own files.
     if not path.parent.resolve().is_relative_to(root.resolve()):

@@ -100,9 +100,9 @@ class Exchange(Protocol):
 
 
 def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
-    """Return the path of a partition's copy, relative to a shared location.
+    """Return the relative path under which an asset partition is stored in a location shared with partners.
 
-    `path` consists of the member followed by the parts of the asset key. This function raises the same errors as
+    `path` lists the member's name, followed by the parts of the asset key. This function raises the same errors as
     `AssetFolder.resolve_path`.
     """
     return AssetFolder(Path(), shared=True).resolve_path(path, partition, suffix).as_posix()
@@ -112,12 +112,13 @@ def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
 def lock_content_for_copy(
     source_path: Path, sidecar: bytes, data: bytes | None
 ) -> Generator[bytes | ContentWriter | None]:
-    """Lock a file so that no other process copies it to partners, and yield the content to copy.
+    """Lock the file at `source_path` so that no other process copies it to partners, and yield its content.
 
-    Yields `None` if the file now holds a later version than the one being copied.
+    Yields `None` instead if a later version has replaced the version to be copied.
 
     Args:
-        data: the file's bytes, or `None` for a large or sealed file, which is read from `source_path` instead.
+        sidecar: the signed records that identify the version to be copied.
+        data: the file's bytes. Pass `None` for a large or sealed file, which is read from disk instead.
     """
     with acquire_copy_lock(source_path):
         current_generation = parse_generation(read_sidecar(source_path) or b"")
@@ -145,7 +146,8 @@ def acquire_copy_lock(source_path: Path) -> Generator[None]:
 def _open_content_writer(source_path: Path, sidecar: bytes) -> ContentWriter | None:
     """Return a function that writes a copy of the file at `source_path`, or `None` if that file was replaced.
 
-    The file counts as replaced if the signed records stored next to it no longer equal `sidecar`.
+    `sidecar` holds the signed records of the expected version. The file counts as replaced if different records are now
+    stored next to it.
     """
     with lock_folder(source_path.parent):
         return create_copy_writer(OpenFile(source_path)) if read_sidecar(source_path) == sidecar else None
@@ -165,7 +167,7 @@ class FolderExchange:
         return str((self.root / name).absolute())
 
     def has_copy(self, name: str) -> bool:
-        """Check whether the copy called `name` exists, with or without a sidecar."""
+        """Check whether a data file exists at the relative path `name`, even if its signed records are missing."""
         return (self.root / name).exists()
 
     def require_reachable(self, name: str) -> None:
@@ -265,10 +267,11 @@ def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMe
 
 
 def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
-    """Yield the sidecars (files of signed records) that wait in `.next/` while their copies are being replaced.
+    """Yield the signed records (sidecars) that may belong to a shared file that is being replaced.
 
-    These files are named after their data's digest, so the one named `digest` comes first. The others follow, because
-    the right file may be named after a salted digest, which can't be computed from the data alone.
+    During a replacement, the new sidecar waits in the `.next/` directory, and is named after the digest of the new
+    data. The sidecar whose name matches `digest` is yielded first. The other sidecars in the directory follow, because
+    the right one may be named after a salted digest, which can't be computed from the data alone.
     """
     first = _get_pending_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_SUFFIX}"), STAGED_VERSIONS_MAX)):

@@ -1,8 +1,9 @@
 """Copies the assets in a store's `publish` setting to partners once the node allows it, and retries failures.
 
-A copy that was refused or interrupted is *pending*, and the next read of the asset retries it. A marker file next to
-the source file records this state. For object stores, the marker also identifies the last version that was copied, by
-the digest of its signed records. Reading your own asset therefore needs no network access.
+A copy that was refused or interrupted is *pending*, and is retried the next time the asset is read. A marker file next
+to the source file records this state. If the copies go to an object store, the marker also identifies the last version
+that was copied, by the digest of its signed records. A read can therefore tell whether to retry without contacting the
+object store.
 
 A policy can require approval of each version before its release. The node then says which versions to keep on disk, and
 `write_approved_copies` copies a version once it is approved. A second marker file, next to those versions, records the
@@ -239,12 +240,13 @@ class PartnerCopies:
     ) -> tuple[bytes, Sequence[CodedReason]]:
         """Ask the node whether a member may receive a copy of a version.
 
-        The node's response can also list the versions to keep for approval. The files on disk are updated to match that
-        list.
+        The node's response can also list the versions that must be kept on disk for approval. If it does, this method
+        retains those versions, and deletes any others that were kept for approval.
 
         Args:
-            outdated: an output set. If the member's existing copy is out of date and must be deleted, its version is
-                added.
+            copying: false to ask without making a copy.
+            outdated: a set that this method adds to. If the member already has an out-of-date copy that must be
+                deleted, that copy's version is added.
 
         Returns:
             A pair: the signed records to store with the member's copy, and the causes of a refusal. The records are
@@ -304,17 +306,22 @@ class PartnerCopies:
         )
 
     def needs_copying(self, sidecar: bytes, *, recovered: bool) -> bool:
-        """Check whether partners' copies of a version that was just read need to be written or refreshed.
+        """Check whether a version that a step has just read still needs to be copied to partners.
 
-        `sidecar` contains the version's signed records. A local marker file can record the digest of the last signed
-        records that were copied. If that file exists, copying is needed unless its digest matches. Otherwise, copying
-        is needed in these cases:
+        A local marker file may identify the last version that was copied. If the marker exists, copying is needed
+        unless the marker matches this version.
+
+        If there is no marker, copying is needed in these cases:
 
         - A shared directory has a copy, but not with this version's signed records.
-        - The read completed an interrupted write (`recovered`), and a shared directory has no copy.
-        - The read completed an interrupted write, and a shared location is a bucket.
+        - `recovered` is true, and a shared directory has no copy.
+        - `recovered` is true, and a shared location is a bucket.
 
         An ordinary read therefore doesn't publish an asset that was never published.
+
+        Args:
+            sidecar: the version's signed records.
+            recovered: whether the read finished an interrupted write of this version.
         """
         marker = read_file(self._get_marker_path(), MARKER_BYTES_MAX)
         if marker is not None:

@@ -32,13 +32,13 @@ VersionKey = tuple[str, str, int]
 
 @dataclass(slots=True)
 class OutOfDateFiles:
-    """The files in a directory that store one version that a withdrawal of consent has made out of date.
+    """The files in a directory that store one asset version that is out of date because someone withdrew consent.
 
     Attributes:
         paths: the data files that have a `.comity` file of signed records next to them.
-        results: the copies that were retained for an approval.
-        skip_reason: set if the `.comity` files may not describe the data files correctly, to explain why. In that case,
-            none of the version's files are deleted.
+        results: the copies of the version that were retained for an approval.
+        skip_reason: an explanation of why the `.comity` files may not describe the data files correctly. It is normally
+            empty. If it is set, none of the version's files are deleted.
     """
 
     version: OutOfDateVersion
@@ -93,13 +93,15 @@ def get_version_key(version: OutOfDateVersion) -> VersionKey:
 def find_out_of_date_files(
     root: Path, outdated: Mapping[VersionKey, OutOfDateVersion], retained: Collection[tuple[str, str, str]]
 ) -> list[OutOfDateFiles]:
-    """Find the files under `root` that still store versions that a withdrawal of consent has made out of date.
+    """Find the files under `root` that still store versions that are out of date because someone withdrew consent.
 
-    The result has an item for each such version whose partition is under `root`, even if none of its files remain.
+    The result has one item per out-of-date version, provided that `root` contains the version's partition. A version is
+    included even if its files are already gone.
 
     Args:
-        retained: the asset, partition, and digest of each version that must still be kept for an approval. Such a
-            version can have the same bytes as an out-of-date one, so its file is explicitly skipped.
+        retained: the asset, partition, and digest of each version that must still be kept for an approval. The files
+            kept for these versions are left out of the result, even if they have the same bytes as an out-of-date
+            version.
 
     Raises:
         `FileError`: if a directory cannot be listed.

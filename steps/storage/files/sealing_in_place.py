@@ -1,8 +1,8 @@
 """Seals and unseals existing versions in a file store or an exchange, for `comity key seal` and `unseal`.
 
-Each file is replaced atomically, so killing the command leaves the file either fully sealed or fully unsealed. The
-records are the same in both cases. The commands have direct access to the node's secrets, so they don't request any
-keys.
+Each file is replaced atomically, so killing the command leaves the file either fully sealed or fully unsealed. A
+version's signed records are the same whether or not its file is sealed. The commands have direct access to the node's
+secrets, so they don't have to request keys from the node.
 """
 
 from __future__ import annotations
@@ -105,9 +105,10 @@ class InPlaceSealer:
     def _find_version_to_seal(
         self, address: str, sidecars: list[bytes], *, is_unencrypted: bool
     ) -> MaterializationRecord | None:
-        """Find a partition version that a policy requires to be sealed, and return its materialization record.
+        """Find out whether a policy requires any of a partition's stored versions to be sealed.
 
-        `sidecars` contains the signed records of each candidate version. Returns `None` if no candidate must be sealed.
+        `sidecars` contains the signed records of each version. The result is the materialization record of the first
+        version that must be sealed, or `None` if there is no such version.
         """
         bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
@@ -196,7 +197,10 @@ def _collect_file_errors(result: SealingResult) -> Generator[None]:
 
 
 def _is_unencrypted(path: Path, header_bytes: int = len(MAGIC)) -> bool:
-    """Check whether a file exists and has no sealed-content marker within its first `header_bytes` bytes."""
+    """Check whether a file exists and is unencrypted.
+
+    A file counts as unencrypted if its first `header_bytes` bytes don't contain the magic bytes that mark sealed data.
+    """
     if not path.is_file():
         return False
     with path.open("rb") as file:
@@ -247,8 +251,8 @@ def _seal_and_verify(file: InMemoryFile, materialization: MaterializationRecord,
 def _replace_if_unchanged(path: Path, original_stat: os.stat_result, data: bytes) -> None:
     """Replace a file's content with `data`, or raise `FileError` if another process replaced the file meanwhile.
 
-    A lock can't replace this check, because processes that write copies for partners hold no lock that this process can
-    see.
+    Locking wouldn't prevent such a conflict, because the processes that write copies for partners hold no lock that
+    this process can see.
     """
 
     def write(file: BinaryIO) -> None:

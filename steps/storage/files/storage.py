@@ -109,7 +109,7 @@ class PreparedFile:
 
     @property
     def unsealed_salt(self) -> bytes:
-        """The digest's salt, if it must be stored next to the file.
+        """The salt that was used to compute the file's digest, if that salt must be stored next to the file.
 
         This is empty for a sealed file, which stores its salt only inside the ciphertext.
         """
@@ -237,9 +237,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     """Storage for asset versions as files of a single format under one directory.
 
     Attributes:
-        restricts_written: what to do when a file that a step wrote directly contains more than its permit allows. If
-            true, the excess data is withheld. If false, the whole file is discarded. The default acts as true only if
-            the permit replaces values or filters rows.
+        restricts_written: what to do if a step writes a file directly, and the file contains more than the permit
+            allows. If true, the excess data is withheld. If false, the whole file is discarded. The default, `None`,
+            means true if the permit replaces values or filters rows, and false otherwise.
     """
 
     asset_folder: AssetFolder
@@ -540,7 +540,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             self.asset_folder.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
-        """Check whether a staged file is a redundant copy of the current version that the node didn't record.
+        """Check whether an uncommitted file duplicates the current version, but isn't the one the node recorded.
 
         Such a file has the same plaintext as the current version, but isn't encrypted in the way that the
         materialization record specifies.

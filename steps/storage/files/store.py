@@ -55,7 +55,8 @@ class PartnerInput:
     Attributes:
         name: the asset ID, which consists of the member and the asset's path.
         bytes_max: the size limit for a downloaded file.
-        explicit_names: the copy's file name, keyed by its format, if the name isn't derived from the asset key.
+        explicit_names: a mapping from file format to the name of the file to read. If this isn't set, the file name is
+            derived from the asset key.
     """
 
     name: str
