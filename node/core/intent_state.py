@@ -1,11 +1,10 @@
-"""Defines the extra state that a node stores with its own intents, because records don't contain it.
+"""Defines the extra state that a node stores with each of its own intents.
 
-The state includes:
+This state can't be reconstructed from signed records. It includes:
 
-- The launch ticket, because a ticket doesn't refer to any intent.
-- The predicted outcome for each execution mode, because the prediction depended on the records that the node had at the
-  time.
-- The members that abstained from voting, because an abstention is not signed.
+- The launch ticket that the intent used. The ticket itself doesn't refer to any intent.
+- The predicted outcome for each execution mode. The prediction depended on which records the node had at the time.
+- The members that abstained from voting. An abstention is not signed.
 - The versions that the step read from other coalitions.
 """
 

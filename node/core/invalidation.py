@@ -51,9 +51,9 @@ def build_invalidation_records(
 ) -> list[SignedRecord]:
     """Sign the records that retract invalidated versions or mark derived versions as tainted.
 
-    Each call handles a few of the queued versions, and writes its actions to the application log. Nothing is signed
-    until the node has the current taxonomy and policies, because reports against a version can't be evaluated without
-    them.
+    The node queues the versions that need to be rechecked. Each call handles a few of them, and logs its actions.
+    Nothing is signed until the node has the current taxonomy and policies, which it needs in order to evaluate a report
+    that a version is incorrect.
     """
     to_recheck, record_set, store = core.versions_to_recheck, core.record_set, core.store
     if not to_recheck or record_set.get_governance() is None:
@@ -103,13 +103,13 @@ def build_invalidation_records(
 def _iter_origin_validity(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[VersionValidity, bytes]]:
-    """Yield the validity of each input that a version read from another coalition, paired with the input's ID.
+    """Yield `(validity, input ID)` for each input that a version read from another coalition.
 
-    The validity is the input's status in its own coalition. The ID is the opaque *origin* by which the version's intent
-    refers to the input.
+    The validity is the input's status in the coalition that it came from. The ID is the opaque value, called an
+    *origin*, by which the version's intent refers to the input.
 
-    A table may also retain rows from its own previous version. If that previous version is out of date, it is yielded
-    as if it were an input.
+    A table's previous version can also act as an input, because the new version may retain its rows. In that case, the
+    previous version is yielded too if it is out of date.
     """
     now, others = core.clock.now(), core.coalitions.list_other_cores(core)
     if (before := find_retained_rows_source(core, version)) is not None and is_version_out_of_date(
@@ -215,8 +215,8 @@ def group_check_results(
 def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Copy a version's failed asset checks to the other coalitions in which that version is recorded.
 
-    A check is copied only where it is missing. This can happen after a restore from backup, because a partner sends a
-    lost check result back only in its own coalition.
+    A check result is copied only to coalitions that lack it. A result can be missing after a restore from backup,
+    because a partner can return the lost result only in the coalition that the partner belongs to.
     """
     for other, counterpart in core.coalitions.find_counterpart_records(core, version):
         counterpart_results = group_check_results(other, counterpart)

@@ -85,10 +85,10 @@ def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor 
 
 
 def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Given records recovered from a peer, return the IDs of the intents that must be recovered too.
+    """Return the IDs of the intents that must be recovered along with the lost records that a peer sent back.
 
-    These are the intents that this organization's recovered votes refer to and that the store lacks. An audit report
-    needs them to list those votes.
+    The recovered records can include this organization's votes. An audit report can list a vote only if the store also
+    has the intent that was voted on, so the IDs of any missing intents are returned.
     """
     headers = (record.header for record in map(decode_record, records))
     votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))

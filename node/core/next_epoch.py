@@ -1,7 +1,11 @@
 """Runs this node's part in *ballots*, the rounds of voting in which nodes choose the next epoch.
 
-This module publishes the node's votes and adopts the chosen epoch. It also tracks the draft epochs and the records that
-invited organizations have signed, and it delays voting after a restore from backup.
+This module:
+
+- Publishes the node's votes, and accepts the chosen epoch.
+- Tracks the draft epochs.
+- Tracks the records signed by organizations that have been invited to join.
+- Delays voting after a restore from backup.
 
 The functions run in the node's worker thread. Each vote is written to disk before any peer receives it.
 
@@ -132,12 +136,13 @@ class EpochChooser:
     def _has_complete_ballot_history(self, voter: Voter) -> bool:
         """Check whether this node has a record of every vote that it has cast on the next epoch.
 
-        A store that was restored from a backup may lack the newest votes, but the other members have them. After a
-        restore, the result is therefore false until the node has read all other members' records, or until a new epoch
-        starts.
+        A store that was restored from a backup may lack the node's newest votes, but the other members have them. After
+        a restore, the result is therefore false until one of these happens:
 
-        After `SILENCE_TIMEOUT_S`, the node stops waiting for unresponsive members, provided that there are no more of
-        them than the coalition tolerates. Without this timeout, an unresponsive member could never be removed.
+        - The node has pulled the records of all other members.
+        - A new epoch starts.
+        - `SILENCE_TIMEOUT_S` has passed, and no more members are unresponsive than the coalition tolerates. Without
+          this timeout, the node could never vote to remove an unresponsive member.
         """
         core = self._core
         epoch, copied = core.record_set.epoch, core.store.copied_at

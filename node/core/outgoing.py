@@ -1,6 +1,7 @@
-"""Defines the messages and notifications that a `CoalitionCore` queues instead of using the network itself.
+"""Defines the outgoing messages and notifications that a coalition's voting logic (`CoalitionCore`) queues.
 
-`CoalitionService` processes this queue, called the *outbox*, after every call to the core.
+`CoalitionCore` never uses the network itself. Instead, `CoalitionService` processes the queue, called the *outbox*,
+after every call to `CoalitionCore`.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def build_announcement(records: Iterable[SignedRecord], heads: Iterable[Head]) -
 
 @dataclass(frozen=True, slots=True)
 class ScheduledWakeup:
-    """A request for the service to call `CoalitionCore.process_timers` at the time `at`."""
+    """A queued request for `CoalitionService` to call `CoalitionCore.process_timers` at the time `at`."""
 
     at: float
 

@@ -136,8 +136,8 @@ def _send_http_request(
     """Send an HTTP request to a witness and return the status and body, or an error message.
 
     This function blocks, so it runs in a separate thread. It appends its socket to the list `sockets`, so that the
-    caller can close the socket. The caller can't rely on the connection object for that, because the object forgets its
-    socket while the last response is being read.
+    caller can close the socket from another thread. Closing the HTTP connection object would not be enough, because
+    that object drops its reference to the socket while the final response is being read.
     """
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:

@@ -112,7 +112,10 @@ class NodeLog:
 
     @property
     def is_disk_reverted(self) -> bool:
-        """Whether this node has signed a checkpoint that its store can't reproduce, in which case it stops signing."""
+        """Whether the disk was reverted to an earlier state, in which case the node stops signing.
+
+        The evidence is a checkpoint that this node signed but that no longer matches the records in its store.
+        """
         return bool(self.origin and self.logs[-1].ahead)
 
     def update_certificate(self, identity: SigningIdentity) -> None:
@@ -199,8 +202,10 @@ class NodeLog:
     def sign_checkpoint(self, *, at_once: bool = False) -> bool:
         """Sign a checkpoint if the log has grown, at most once a minute, and return whether one was signed.
 
-        `at_once` lifts the once-a-minute limit. When this method returns, the checkpoint and the log entries that it
-        covers are on disk. Otherwise, a power failure could give the log two conflicting histories.
+        `at_once` lifts the once-a-minute limit.
+
+        The checkpoint and the log entries that it covers are flushed to disk before this method returns. Without the
+        flush, a power failure could lose those entries, and the node could later sign a conflicting checkpoint.
         """
         if not self.origin or self.is_disk_reverted:
             return False
@@ -231,10 +236,10 @@ class NodeLog:
         return True
 
     def _prune_last_checkpoint(self) -> None:
-        """Delete the latest stored checkpoint if it was signed soon after the one before it.
+        """Thin out the stored checkpoints before a new one is saved, by deleting the latest if it is redundant.
 
-        This method runs before a new checkpoint is saved. As an exception, the latest checkpoint is retained if a
-        witness has cosigned it but none has cosigned the one before it.
+        The latest checkpoint is redundant if it was signed soon after the previous one. However, it is retained if it
+        has a witness's cosignature and the previous checkpoint has none.
         """
         if len(stored := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
             return
@@ -278,7 +283,10 @@ class NodeLog:
         reply: WitnessReply,
         certificates: Sequence[NodeCertificate],
     ) -> bool:
-        """Process a witness's reply, and return whether to retry because the witness knows a different log size."""
+        """Process a witness's reply to a cosigning request, and return whether the request should be retried.
+
+        A retry is needed if the request assumed the wrong value for the log size that the witness last saw.
+        """
         witness_checkpoints = (
             signed.checkpoint for signed in self.check_notes_against_store(reply.stored_notes, certificates)
         )
@@ -336,13 +344,13 @@ class NodeLog:
     def check_notes_against_store(
         self, notes: Iterable[bytes], certificates: Sequence[NodeCertificate]
     ) -> list[SignedCheckpoint]:
-        """Verify that the store matches some signed checkpoints, and return those that this node signed.
+        """Compare signed checkpoints (`notes`) with the node's store, to detect whether the store has lost records.
 
-        Only checkpoints that this node signed in this coalition are compared. A mismatch means that the store has lost
-        records:
+        Only the checkpoints that this node signed in this coalition are compared, and those are returned. The node can
+        have several successive logs, and the effect of a mismatch depends on which log the checkpoint is for:
 
-        - If the checkpoint belongs to an earlier log, the node only signs a record of the loss.
-        - If it belongs to the current log, or to a later one that the store lacks, the node stops signing.
+        - For an earlier log, the node signs a record of the loss and continues.
+        - For the current log, or a later log that the store lacks, the node stops signing.
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]

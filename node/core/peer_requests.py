@@ -1,4 +1,4 @@
-"""Handles peers' requests for votes, records, and pages of the governance log.
+"""Handles peers' requests for votes, for records, and for pages of governance records such as credentials.
 
 The functions run in the node's worker thread.
 
@@ -237,9 +237,10 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
 
     Each epoch is preceded by the votes that chose it, if any.
 
-    The page's `position` stays at 0, so that the former member misses no other records if it rejoins. Progress is
-    tracked in the page's `incarnation` field (the store's ID) instead, by appending the number of epochs read so far.
-    This works because every Comity version sends that field back unchanged.
+    A page's `position` field normally tracks how far the peer has read. Here it stays at 0, so that the former member
+    can still pull all other records if it rejoins. To track progress, the number of epochs read so far is instead
+    appended to the `incarnation` field, which normally contains just the store's ID. This works because peers of every
+    Comity version echo that field in their next request.
     """
     incarnation, states = core.store.incarnation, tuple(core.record_set.epochs.values())
     count = request.incarnation[len(incarnation) :] if request.incarnation.startswith(incarnation) else b""
@@ -284,13 +285,13 @@ def collect_head_records(
 ) -> list[SignedRecord]:
     """Collect the records that a peer needs to verify the latest committed version of a partition.
 
-    These are the materialization record, its permit and votes, and the records that authorize the signing keys. Other
-    versions are included in these cases:
+    These are the materialization record, its permit and votes, and the records that authorize the signing keys. The
+    records of other versions are added in these cases:
 
-    - If the latest version was rolled back, the version that takes its place is included.
-    - If the request is for a preview, the preview's own version is included as well as production's.
-    - If each version must be approved before release (`each_version`), all versions back to the last one that each
-      member received are included.
+    - If the latest version was rolled back, the version that takes its place is added.
+    - If the request is for a preview, the latest versions of both the preview and production are included.
+    - If each version needs an approval before release (`each_version`), older versions are added. For each member, they
+      go back to the last version that the member received.
     """
     names = {asset} if realm in ISOLATED_ENVIRONMENTS else {asset, build_head_name(asset, realm)}
     version_ids: set[bytes] = set()
@@ -324,7 +325,7 @@ def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement |
     Peers may see the SQL only if both conditions hold:
 
     - People were asked to approve or review the intent.
-    - The coalition already knows every table that the SQL reads.
+    - Every table that the SQL reads is an input of the intent in this coalition, so the SQL reveals no other tables.
     """
     tracked, requests = core.requester.get_tracked_intent(intent), core.coalitions.agent_requests
     if tracked is None or requests is None:

@@ -1,10 +1,10 @@
 """Tracks the partners' intents that may be waiting for approval or review by people in this organization.
 
-An intent becomes a candidate when this organization's own vote on it requires an approval or review. Only the
-candidates are remembered. Whether each is still waiting is looked up in the records every time.
+When this organization's vote on an intent demands an approval or review, the intent is added to a list of candidates.
+The list doesn't store whether a candidate is still waiting. That is looked up in the records each time.
 
-Because the candidates are tracked explicitly, a waiting intent is never missed for being old, or for being buried under
-other members' intents.
+Unlike a search of recent records, the list can't miss an intent because it is old, or because other members have
+submitted many intents since.
 """
 
 from __future__ import annotations

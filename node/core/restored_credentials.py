@@ -2,13 +2,14 @@
 
 A backup lacks the revocations and suspensions that were signed after it was taken. The node compensates in two ways:
 
-- Partners send back the revocations and suspensions from their own coalition. The node treats these as applying in its
-  other coalitions too. It can't sign them again for those coalitions, because that requires the organization key.
+- Each partner sends back the lost revocations and suspensions from the coalition that it shares with the node. The node
+  applies them in its other coalitions too. It can't sign new copies for those coalitions, because that requires the
+  organization key.
 - The node can't know what else was lost, so the credentials of people and agents are unusable until the operator
   confirms them.
 
-`comity.node.derived_state.unconfirmed_restore` refuses the requests that depend on such a credential, or on a filter
-list from before the restore.
+`comity.node.derived_state.unconfirmed_restore` refuses the requests that depend on an unconfirmed credential, or on a
+filter list from before the restore.
 
 Spec: docs/spec/crossing.md section 6.
 """
@@ -52,8 +53,8 @@ class RestoreEntry(msgspec.Struct, frozen=True):
         key: the hex ID of the new key that the node got during the restore.
         confirmed: when the operator confirmed that the restored filter lists and credentials are current, or 0 until
             then.
-        set_back: the names of the logs that revealed that the disk was reverted to an earlier state. This is set only
-            if such a disk is treated as the backup.
+        set_back: empty for an ordinary restore. If the entry instead describes a disk that was reverted to an earlier
+            state, this lists the names of the logs that revealed the problem.
     """
 
     backup: int
@@ -108,9 +109,9 @@ def infer_revocation_status(
 ) -> RevocationStatus:
     """Infer whether a credential should count as revoked or suspended after a restore from backup.
 
-    The restore may have lost the credential's own revocation. This function therefore looks for revocations and
-    suspensions of other credentials with the same key. Nothing is inferred if a revocation or suspension refers to the
-    credential itself.
+    The restore may have lost the record that revoked the credential. This function therefore looks for revocations and
+    suspensions of other credentials with the same key. If the node still has such a record for the credential itself,
+    there is nothing to infer, and the result is an empty string.
 
     Returns `revoked`, `suspended`, or an empty string. A revocation takes precedence, and expired suspensions are
     ignored.
@@ -153,13 +154,17 @@ def _applies_to_credential(
 ) -> bool:
     """Check whether, after a restore, revoking or suspending one credential also affects another with the same key.
 
-    `record` is the revocation or suspension, `target` is the credential that it refers to, and `link` is the credential
-    to check. `link` can be affected only if it predates the last restore and is not newer than `record`. The rest
-    depends on the reason in `record`:
+    The other credential can be affected only if it predates the last restore and is not newer than the revocation or
+    suspension. If so, it is affected in either of these cases:
 
-    - If the key was stolen or lost, `link` is affected, unless that key has since been replaced.
-    - For any other reason, `record` must have been signed between a backup and its restore. In addition, `link` must be
-      `target` itself, or the equivalent credential in another coalition.
+    - The key was reported as stolen or lost, and has not been replaced since.
+    - The revocation or suspension has a different reason, and was signed between a backup and its restore. In this
+      case, the two credentials must be the same, or be equivalents in different coalitions.
+
+    Args:
+        record: the revocation or suspension.
+        target: the credential that `record` refers to.
+        link: the other credential, which may be affected.
     """
     at, issued = record.header.at, link.header.at
     if restores[-1].is_before_record(link.record) or issued > at:
@@ -201,9 +206,9 @@ class RestoreState:
         return restore
 
     def poll_confirmation(self) -> bool:
-        """Check whether the operator has confirmed a restore that something was waiting for.
+        """Check whether the operator has just confirmed a restore from backup, so that blocked work can be retried.
 
-        Returns `True` only once for each confirmation.
+        Returns `True` only once for each confirmation, and only if something was waiting for that confirmation.
         """
         is_confirmed = self._has_waited and self.find_unconfirmed_restore() is None
         self._has_waited &= not is_confirmed
@@ -276,16 +281,16 @@ class RestoreState:
         )
 
     def _may_have_lost_withdrawal(self, record_id: bytes) -> bool:
-        """Check whether a restore from backup may have permanently lost the withdrawal of a statement about code.
+        """Check whether this node may have lost the withdrawal of a code review or declaration of authorship.
 
-        Such a statement is a signed code review or declaration of authorship. Its withdrawal may be lost if both
-        conditions hold:
+        A restore from backup can permanently lose the record of such a withdrawal. This is possible if both conditions
+        hold:
 
-        - The statement predates the restore.
+        - The review or declaration predates the restore.
         - The coalition had no other member that could have retained the withdrawal.
 
-        An agent's declaration that it wrote some code is exempt, because that declaration can only make the rules
-        stricter.
+        The result is always false for an agent's declaration that it wrote some code, because relying on such a
+        declaration can only make the rules stricter.
         """
         record_set = self._core.record_set
         record = record_set.get(record_id)

@@ -333,7 +333,7 @@ class CoalitionService:
         return frozenset(get_member_id(name) for name in self.get_connected_nodes())
 
     def get_connected_nodes(self) -> frozenset[PeerName]:
-        """Return the connected nodes of current members whose certificate is valid."""
+        """Return the connected nodes that belong to current members and have a valid certificate."""
         return self._get_nodes_to_pull_from() - self.expired_peers.keys()
 
     def _get_nodes_to_pull_from(self) -> frozenset[PeerName]:
@@ -356,7 +356,7 @@ class CoalitionService:
     async def run(
         self, transport: Transport, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Send messages, pull from peers, and fire the core's timers until canceled.
+        """Send queued messages, pull records from peers, and fire the coalition's timers until canceled.
 
         Raises:
             `StoreError`: if the disk fails.
@@ -404,7 +404,11 @@ class CoalitionService:
                         self._start_task(self.request_from_member, member, message.frame)
 
     def _start_task(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Start a background task whose calls to the worker thread use this coalition's own queue (its *lane*)."""
+        """Start a background task on behalf of this coalition.
+
+        The node's worker thread has one call queue per coalition. Any calls that the task makes go into this
+        coalition's queue.
+        """
         if self._nursery is not None:
             lane = LANE.set(self)
             self._nursery.start_soon(function, *args)
@@ -578,12 +582,12 @@ class CoalitionService:
                 await self._run_pull_round(name)
 
     async def _report_member_up(self, name: PeerName) -> None:
-        """Tell the core that one of a member's nodes has become reachable, so that it rechecks deferred intents."""
+        """Tell the voting logic that a member's node has become reachable, so that it rechecks deferred intents."""
         notify_core = partial(self.core.on_members_connected, (get_member_id(name),))
         await self.run_and_log_errors(name, partial(self.call, notify_core))
 
     async def _run_pull_round(self, name: PeerName) -> None:
-        """Run one round of anti-entropy sync with one peer, logging any unexpected error."""
+        """Run one round of the periodic sync that pulls new records from a peer, logging any unexpected error."""
         await self.run_and_log_errors(name, lambda: self._pull_pages(name))
 
     async def _pull_pages(self, name: PeerName) -> None:
@@ -641,7 +645,7 @@ class CoalitionService:
             await self.call(self.core.run_maintenance)
 
     async def _run_timer_loop(self) -> None:
-        """Call `CoalitionCore.process_timers` at the times that the core requests.
+        """Call `CoalitionCore.process_timers` at each of the wakeup times that `CoalitionCore` has scheduled.
 
         The call is never made early, because it would then have no effect.
         """
@@ -661,10 +665,10 @@ class CoalitionService:
 
 
 def _drain_and_vote_if_sole_member(core: CoalitionCore) -> list[Outgoing]:
-    """Remove and return a coalition's queued messages, handling the vote right away in a single-member coalition.
+    """Remove and return a coalition's queued outgoing messages, with a shortcut for single-member coalitions.
 
-    The node votes right away only if the queue contains exactly one vote request, and that request is addressed only to
-    this member.
+    If this organization is the only member, the node can answer its own vote request immediately instead of returning
+    it. The shortcut is taken only if the queue contains exactly one vote request, addressed to this member alone.
     """
     messages = core.drain_outbox()
     vote_requests = [message for message in messages if isinstance(message, OutgoingVoteRequest)]

@@ -93,10 +93,10 @@ def _iter_shared_partitions(
 
 
 def _find_last_copy_record(core: CoalitionCore, head: Head, member: str) -> bytes | None:
-    """Return the ID of the record that released a partition's most recent copy to a member, or `None`.
+    """Return the ID of the record that most recently released a version of a partition to a member, or `None`.
 
-    This applies to assets whose versions need approval before release. Because the approval comes later, the record can
-    be newer than the partition's latest materialization record.
+    This applies to assets whose versions need approval before release. A version is approved some time after it is
+    written, so the release record can be newer than the partition's latest materialization record.
     """
     newest = core.record_set.get(head.actuation, MaterializationRecord)
     versions = list_versions_since_last_copy(core.record_set, newest, member) if newest is not None else []

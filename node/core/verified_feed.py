@@ -6,9 +6,9 @@ with two parts:
 - The number of records, counted from the oldest, that are already verified.
 - A digest of those records' headers and signatures, keyed with a secret of the node.
 
-At startup, only the headers of those records are read. The full records are loaded on demand (see
-`RecordSet.register_stored_headers`). The watermark moves past a record once the node has fully processed it, for
-example by acknowledging it.
+At startup, only the headers of the verified records are read. The full records are loaded on demand (see
+`RecordSet.register_stored_headers`). The watermark moves past a record only after the node has done all work that the
+record requires, such as signing an acknowledgment of a revocation.
 
 If the stored bytes or the node's key have changed, the digest differs and every record is verified again, so tampering
 with a backup gains nothing.
@@ -83,10 +83,10 @@ class VerifiedFeed:
             position += len(page)
 
     def advance_watermark(self, record_count: int, is_verified: Callable[[SignedRecord], bool]) -> None:
-        """Move the watermark past newly verified records, so that they need no verification at the next startup.
+        """Advance the watermark, the stored count of records that need no verification at the next startup.
 
-        The watermark moves by at most one page, and stops at the first unverified record. `record_count` is the total
-        number of records. Nothing happens until that total exceeds the watermark by at least `WATERMARK_INTERVAL`.
+        The watermark moves by at most one page of records, and stops at the first unverified record. It doesn't move at
+        all until the total number of records (`record_count`) exceeds it by at least `WATERMARK_INTERVAL`.
         """
         if record_count - self.count < WATERMARK_INTERVAL:
             return

@@ -63,11 +63,11 @@ class VersionsToRecheck:
         self._inputs_to_check[version] = None
 
     def queue_descendant_check(self, version: bytes, *, validity: int) -> None:
-        """Queue the versions derived from a version for rechecking, because that version's validity has changed.
+        """Queue a version's descendants for rechecking, because the version's validity has changed.
 
-        `validity` is the version's new `VersionValidity`. Nothing is queued if it is the same as in the last call for
-        that version. Skipping repeats matters because a version may have very many descendants, and any member can
-        write any number of reports about it.
+        `validity` is the version's new `VersionValidity`. If the last call for this version passed the same value,
+        nothing is queued. This limits the load that a member can cause by filing many reports about a version that has
+        many descendants.
         """
         if self._reasons.pop(version, None) != validity:
             self._descendants_to_check[version] = 0

@@ -50,11 +50,11 @@ MISSING_REASONS_MAX: Final = 4_096
 
 
 class VoucherState:
-    """The in-memory information about vouchers that a node tracks for one coalition, besides the records.
+    """The in-memory state that a node uses to track one coalition's vouchers. It doesn't include signed records.
 
     Attributes:
-        arrival_counts: the number of received records that can affect a voucher, by record kind. Revocations and other
-            records that count against an earlier record share the key `adverse`.
+        arrival_counts: how many records that can affect a voucher the node has received, keyed by record kind. Records
+            that undermine an earlier record, such as revocations, are all counted under the key `adverse`.
     """
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ class VoucherState:
             self._missing_reasons.popitem(last=False)
 
     def get_intent_causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
-        """Return the causes that explain why this node has not obtained the vouchers that an intent needs from it."""
+        """Return the causes that explain why this node has not yet obtained the vouchers for an intent's inputs."""
         inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
         return self.get_missing_voucher_causes(
             core, inputs, collect_voucher_keys(intent, intent.body.classes)
@@ -89,8 +89,8 @@ class VoucherState:
         """Return the causes that explain why inputs from other coalitions have no valid voucher.
 
         Args:
-            versions: the versions whose inputs to check. Only those that this organization wrote are considered.
-            keys: the voucher keys of additional inputs to check.
+            versions: the asset versions whose inputs to check. Versions that other organizations wrote are skipped.
+            keys: additional inputs to check, each identified by the lookup key of the voucher that it needs.
         """
         reasons, recognized = (
             {key: self._missing_reasons.get(key[2]) for key in keys},
@@ -117,10 +117,10 @@ def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
 
 
 def list_recognized_source_cores(core: C) -> list[C]:
-    """List the node's other coalitions whose vouchers a given coalition accepts.
+    """List the node's other coalitions from which a given coalition accepts vouchers.
 
-    Each coalition is represented by its core, the object that manages its records. This organization must be a member
-    of both the given coalition and the listed one.
+    Each coalition is represented by its core, the object that manages its records. Coalitions that this organization
+    has left are omitted. The list is empty if the organization has left the given coalition.
     """
     recognized, cores = get_active_recognitions(core), core.coalitions
     other_cores = (
@@ -142,7 +142,7 @@ def iter_inputs_to_vouch(
 
     Args:
         source_core: the coalition that the inputs come from.
-        groups: the groups of the intent's outputs whose inputs to check.
+        groups: some of the intent's outputs, as groups of partitions. Only the inputs of these outputs are checked.
     """
     slots_by_origin = get_crossing_slots(core, intent.id)
     for group in groups:
@@ -164,8 +164,9 @@ def find_owners_without_consent(
 ) -> list[str]:
     """List the owners that no longer consent to the use of their data in a version that this organization wrote.
 
-    Only data that came from another coalition is considered. This organization's upstream versions are checked too,
-    except those that the partner `recipient` has already received.
+    Only data that came from another coalition is considered. The check also follows the version's lineage through the
+    upstream versions that this organization wrote. It skips any upstream version that was already sent to `recipient`,
+    the partner that would receive the data.
     """
     record_set, stack, seen = core.record_set, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
@@ -198,10 +199,11 @@ def find_owners_without_consent(
 def _has_owner_consent(
     core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup
 ) -> bool:
-    """Check whether an owner currently consents to its data from another coalition being used in a step's outputs.
+    """Check whether an owner still allows a step to use data of that owner that came from another coalition.
 
-    `group` specifies the outputs within the step's intent. An owner can also be a placeholder that stands for all
-    owners in another coalition. In that case, consent requires valid vouchers from that coalition.
+    `group` specifies which of the step's outputs to check. `owner` is either a member, or a placeholder that stands for
+    all owners in the other coalition. A placeholder counts as consenting if there are valid vouchers from that
+    coalition.
     """
     now, keys = core.clock.now(), collect_voucher_keys(intent, [group])
     if is_placeholder_owner(owner):
@@ -213,7 +215,7 @@ def _has_owner_consent(
 
 
 def allows_transfer_into(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
-    """Check whether an owner currently allows its data to be transferred into `asset` in `core`'s coalition.
+    """Check whether an owner currently allows its data to be transferred into an asset in the given coalition.
 
     The owner's consent may be recorded in any of the node's coalitions.
     """
@@ -233,8 +235,8 @@ def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[Materializ
 def load_stored_vouchers(core: BaseCore) -> None:
     """Load the vouchers that may still be valid from the store into memory.
 
-    The query looks back over twice a voucher's lifetime, because it filters on the time in the record's header, which
-    can be later than the time that the quorum signed.
+    The query loads vouchers up to twice as old as a voucher's lifetime. The margin is needed because the query filters
+    on the timestamp in each record's header, which is not always the time at which the quorum signed the voucher.
     """
     for member in core.record_set.epoch.members:
         core.record_set.admit(
@@ -245,7 +247,7 @@ def load_stored_vouchers(core: BaseCore) -> None:
 def send_vouchers(core: BaseCore, members: Iterable[str], already_sent: Iterable[SignedRecord] = ()) -> None:
     """Send this organization's valid vouchers to `members`.
 
-    Vouchers are not in the governance log, so peers don't pull them.
+    Vouchers must be sent explicitly, because they are not among the records that peers pull regularly.
     """
     known = {record.id for record in already_sent}
     own = iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now())

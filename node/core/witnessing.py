@@ -197,8 +197,8 @@ class WitnessTask:
     def _sign_and_pick_witnesses(self) -> list[tuple[Witness, bool]]:
         """Sign a checkpoint if one is due, and return the witnesses to contact now.
 
-        Each witness is paired with whether to send it the checkpoint. Peers that have nothing to cosign are still
-        contacted, so that they can compare the checkpoints that they have seen.
+        Returns a list of `(witness, send_checkpoint)` pairs. A witness that is another member's node is contacted even
+        if it has nothing to cosign, so that the two nodes can compare the checkpoints that they have seen.
         """
         self._sign_checkpoint_if_due()
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()

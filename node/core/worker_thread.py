@@ -1,15 +1,15 @@
 """Queues calls from coalitions and local programs, and runs them round-robin in the node's single worker thread.
 
-The voting state machines are not thread-safe, policy evaluation needs a deep stack, and neither may block the network
-connections. Every call that evaluates an intent or writes to the store therefore runs in this thread, one at a time,
-while the event loop awaits the result.
+Every call that evaluates an intent or writes to the store runs in this thread, one at a time, while the event loop
+awaits the result. There are three reasons: the voting state machines are not thread-safe, policy evaluation needs a
+deep stack, and this work must not block the network connections.
 
 Each coalition has its own queue of calls, called a *lane*, and local programs share one more lane. The lanes take
 turns, so the first call in a lane waits for at most one call from each other lane.
 
-Taking turns alone would slow down a vote on a large request, because each of its many short calls could wait behind
-another lane's long call. After a long call, a lane is therefore paused for as long as that call took, if other lanes
-have calls waiting.
+Taking turns is not enough for work that consists of many short calls, such as voting on a large request. Each short
+call could wait behind a long call from another lane. A lane that has just made a long call is therefore paused for as
+long as that call took, if other lanes have calls waiting.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class WorkerThread:
         self._thread.join()
 
     def _iter_scheduled_calls(self) -> Iterator[_QueuedCall]:
-        """Yield the queued calls round-robin across lanes, until the worker is closed and no calls remain."""
+        """Yield calls from each call queue (lane) in turn, until the worker is closed and no calls remain."""
         paused_until: dict[object, float] = {}
         lane: object = None
 

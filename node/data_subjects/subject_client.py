@@ -1,7 +1,8 @@
-"""Client functions for data subject indexes, which track the people that a version contains decisions about.
+"""Client functions for data subject indexes, which list the people that an asset version contains decisions about.
 
-The functions upload an index to the node and list the versions that have an index. Another function fetches the keys
-and filter lists that a permit's obligations need. All of them work with any node client.
+The functions upload an index to the node and list the versions that have an index. This module also has a function that
+fetches the keys and filter lists that are needed to apply a permit's obligations. All functions work with any node
+client.
 """
 # ruff: noqa: SLF001  # a subclass would lose the retry behavior of a step's client
 # pyright: reportPrivateUsage=false

@@ -347,8 +347,8 @@ def group_statements_by_person(
 def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
     """Return a key that sorts a person's approvals and declines by time.
 
-    If an approval has the same timestamp as another record, the approval sorts as the newer one, because a decline
-    never invalidates an approval.
+    If an approval and a decline have the same timestamp, the approval sorts as the newer one. The tie goes to the
+    approval because declining never cancels an approval.
     """
     return record.header.at, record.header.outcome == "approved", record.id
 
@@ -358,11 +358,11 @@ def find_invalid_approval_reason(
 ) -> Cause | str:
     """Return why an approval of an intent is invalid, or an empty string if it is valid.
 
-    The approval is checked at the time `t`, which defaults to now. The possible reasons are those that the cause
-    `approval_not_counted` reports. The reason `withdrawn` also covers a revoked or suspended credential anywhere in the
-    approver's delegation chain.
+    The approval is checked at the time `t`, which defaults to now. The reasons, such as `expired` or `withdrawn`, are
+    the same ones that users see in the cause `approval_not_counted`. The result is also `withdrawn` if any credential
+    in the approver's delegation chain is revoked or suspended.
 
-    `record` may be a decline instead of an approval. It is then checked as if the same person had approved.
+    This function also accepts a record in which a person declined to approve, and checks it as if it were an approval.
     """
     links = get_credential_chain(record.authority, core.record_set)
     if get_revocation_status(core, record) or any(get_revocation_status(core, link) for link in links):

@@ -28,18 +28,17 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
     Attributes:
         cause: the reason for the outcome. Its code is empty if everything would have been permitted.
         inputs: the step's governed inputs that are in audit mode.
-        of_others: the subset of `inputs` that this asset doesn't use. Only the step's other assets are derived from
-            them.
+        of_others: the subset of `inputs` that the step reads only to produce its other assets.
         beside: the inputs that were materialized in the same run.
         read: all inputs of the step.
         hint: advice for the user, if neither the policy nor the cause's help page explains what to do.
         partitions: the total number of partitions that were materialized across all runs.
         since: when this outcome was first seen, as a Unix timestamp in seconds.
-        noted: the exact time of the latest run. It is the same for all reasons from one run.
+        noted: the exact time of the latest run. All outcomes from one run have the same value.
         state: the owners, classes, and restrictions that the asset would have had, in encoded form.
         policy: the digest of the policies that the step was evaluated against (see `compute_active_policy_digest`).
-        own_store: whether the project saves the asset with its own storage code, where an existing table retains its
-            columns.
+        own_store: whether the project saves the asset with its own storage code. In that case, a table that already
+            exists retains its old columns.
         unclassed: the declared columns that no policy lists and that have not inherited a class.
         contacts: the columns whose values look personal, each mapped to the kind of its values.
         newest_run: the digest of the latest run's ID, used to recognize a retry of that run after the node restarts.

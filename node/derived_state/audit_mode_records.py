@@ -21,19 +21,21 @@ class AuditModeScope(NamedTuple):
     """The assets that are in audit mode, as recorded in one coalition's log.
 
     Attributes:
-        patterns: the audit mode patterns that can match an asset that the coalition governs. The last matching pattern
-            wins, and a leading `!` excludes assets from audit mode.
-        others: the number of patterns that put only ungoverned assets in audit mode. Exclusions are not counted. These
-            patterns still matter, because the steps of those assets may read governed data.
+        patterns: the audit mode patterns that can match one of the coalition's governed assets. The last matching
+            pattern wins, and a leading `!` excludes assets from audit mode.
+        others: the number of remaining patterns, which match only ungoverned assets. Patterns with a leading `!` are
+            not counted. The number is recorded because a step that writes an ungoverned asset may still read governed
+            data.
     """
 
     patterns: tuple[str, ...] = ()
     others: int = 0
 
     def to_record_parameters(self) -> list[dict[str, Parameter]]:
-        """Encode this scope as the parameters of one or more `audit_mode` records.
+        """Encode the audit mode patterns as the parameters of `audit_mode` log records, with one dict per record.
 
-        In each record, `more` is the number of records that follow.
+        A long list of patterns is split across several records. In each record, the parameter `more` is the number of
+        records that follow.
         """
         text = " ".join(quote(pattern, safe="*/!") for pattern in self.patterns)
         pieces = [text[at : at + NAME_BYTES_MAX] for at in range(0, len(text), NAME_BYTES_MAX)]

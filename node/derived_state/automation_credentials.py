@@ -52,7 +52,10 @@ def resolve_renewed_credential(core: CoalitionCore, credential: bytes) -> bytes:
 
 
 def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
-    """Return the default credential for runs, or else the newest expired automation credential that isn't revoked."""
+    """Return the default credential for runs, falling back to an expired one if there is no default.
+
+    The fallback is the node's newest credential for automated jobs that has expired but has not been revoked.
+    """
     automations, now = _get_automation_credentials(core), core.clock.now()
     expired = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
     in_use = core.record_set.get(get_default_credential_id(core), Credential)
@@ -72,8 +75,8 @@ def get_default_environment(core: CoalitionCore) -> str:
 def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
     """Check whether an environment's asset versions must be stored separately from the production versions.
 
-    Previews normally are. The exception is an organization that has never issued a credential for production, because
-    it has no production versions that a preview could overwrite.
+    This is normally true for a preview. However, if the organization has never issued a credential for production,
+    there are no production versions that a preview could overwrite, so the result for a preview is false.
     """
     if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS:
         return realm != PRODUCTION

@@ -63,10 +63,10 @@ def select_causes_to_display(
 
 
 def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> CodedReason:
-    """Add the withheld columns and a suggested fix to the message that says a step's output would be empty.
+    """Extend the message that says a step's output would be empty, adding the withheld columns and a suggested fix.
 
-    That message belongs to the cause `extent_empty`. The details are appended here because the standard message appears
-    in audit reports and therefore can't be changed.
+    The message is that of the cause `extent_empty`. Its base text also appears in audit reports, so that text can't be
+    changed, and the details are appended only for display.
     """
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:

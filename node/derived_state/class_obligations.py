@@ -13,11 +13,13 @@ from comity.protocol.decision_inputs.value_obligations import add_class_keys_to_
 
 
 def add_column_keys_to_obligations(permitted: PermittedGroup) -> list[Obligation]:
-    """Return a permitted output's obligations, adding the matching columns to each one that selects a class.
+    """Return a permitted output's obligations, resolving any column class in them to the columns of that class.
 
-    The columns are added as *keys*, which are short hashes of their names. Keys are added only if the output declares
-    no columns. If it does declare them, the permit's list of classified columns is incomplete, because it omits the
-    withheld ones.
+    The columns are added to each such obligation as *keys*, which are short hashes of their names. They come from the
+    permit's list of classified columns.
+
+    Nothing is added if the output declares its columns. For such an output, the permit's list is incomplete, because it
+    omits the withheld columns.
     """
     classified = () if permitted.group.columns else permitted.claim.state.column_classes
     return [

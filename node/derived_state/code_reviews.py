@@ -286,7 +286,10 @@ class CodeReviewState:
     def _find_previous_review(
         self, need: CodedReason | None
     ) -> tuple[CodeStatement | None, CodeChanges | None]:
-        """Return the latest valid or expired review of another version of the asset's code, and the changes since."""
+        """Find the latest review of another version of the asset's code, and the code changes since that version.
+
+        Expired reviews are included, but reviews that are invalid for any other reason are not.
+        """
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
@@ -322,8 +325,8 @@ class CodeReviewState:
     def to_summary(self, need: CodedReason | None = None) -> AssetCode:
         """Summarize the code's authors and reviews for display.
 
-        `need` is an optional review requirement from a rule. If it is given, the summary's status message and its most
-        recent review take into account only the reviews that meet the requirement.
+        `need` is an optional requirement that a rule places on reviews. If it is given, reviews that don't meet the
+        requirement are ignored in two parts of the summary: the status message, and the most recent review.
         """
         problems: dict[bytes, str] = {}
         for record in self.statements:
@@ -387,10 +390,11 @@ def summarize_intent_code(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
 def list_missing_reviews(
     core: CoalitionCore, intent: VerifiedRecord[Intent], evaluations: Sequence[GroupEvaluation] = ()
 ) -> list[tuple[PartitionGroup, CodedReason]]:
-    """List the outputs of an intent that still require a code review, each paired with the requirement.
+    """List the outputs of an intent that still require a code review, as `(output, review requirement)` pairs.
 
-    Each output is a group of one asset's partitions. The requirements come from this organization's vote on the intent,
-    unless policy results are passed in `evaluations`.
+    Each output is a group of one asset's partitions. By default, the requirements are read from this organization's
+    vote on the intent. If `evaluations` contains the results of evaluating the policies, they are read from those
+    results instead.
     """
     vote = None if evaluations else find_own_vote(core, intent.id)
     evaluated = zip(
@@ -454,14 +458,15 @@ def add_review_details_to_needs(
     evaluations: Sequence[GroupEvaluation] = (),
     asset: str = "",
 ) -> list[CodedReason]:
-    """Add details to the code review requirements in a list of an intent's unmet requirements (`needs`).
+    """Given an intent's unmet requirements (`needs`), add helpful details to those that ask for a code review.
 
     The details are what changed in the code, who can review it, and the command to run. Other requirements are returned
     unchanged.
 
     Args:
-        evaluations: the policy results to use if the intent was only evaluated in a dry run, and so has no votes.
-        asset: the output that the requirements refer to, if they are for just one.
+        evaluations: the results of evaluating the policies. Pass them for a dry run, which has no votes to read the
+            results from.
+        asset: the output that the requirements refer to, if they all refer to the same one.
     """
     return [
         _add_review_details(core, intent, need, evaluations, asset) if need.code == CODE_REVIEW else need

@@ -83,10 +83,10 @@ def _find_latest_column_copies(core: CoalitionCore, asset: str) -> list[ColumnCo
 
 
 def _may_have_class_column(asset: str, columns: Sequence[str], compared: ComparedClass) -> bool:
-    """Check whether an input may contain a column of a given class, whose copies the step must detect.
+    """Check whether a step's input may contain a column of a given class.
 
-    If the input's materialization record lists no columns, every column that is known to have that class is assumed to
-    be present.
+    If so, the step must check its outputs for copies of that column. If the input's materialization record lists no
+    columns, the input is assumed to contain every column that is known to have the class.
     """
     keys = {bytes.fromhex(key) for name in (ANY_INPUT, asset) for key in compared.read.get(name, ())}
     return any(keys & compute_matching_keys(name) for name in columns) if columns else bool(keys)
@@ -121,10 +121,9 @@ def _iter_classes_to_compare(
 def _collect_inheritable_classes(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> dict[Label, dict[str, set[bytes]]]:
-    """Return the classes that an output's columns could inherit from the input columns that they are derived from.
+    """Return the classified input columns whose classes an output's columns could inherit.
 
-    The result is keyed by class and then by input asset. Each value contains the name hashes (keys) of the input
-    columns that have the class.
+    The result has the form `{class: {input asset: column keys}}`, where a column's key is a hash of its name.
     """
     governance, asset = require_governance(core), output.group.asset
     keys_read = {

@@ -65,9 +65,10 @@ def _list_declines_since_approval(
 ) -> list[VerifiedRecord[Observation]]:
     """List the records in which one person has declined an intent since they last approved it, newest first.
 
-    The list is empty if the person is not eligible to approve the intent. A record that is dated more than
-    `CLOCK_SKEW_S_MAX` in the future is skipped, because it would take precedence over everything that the person signs
-    until then.
+    The list is empty if the person is not eligible to approve the intent.
+
+    Records that are dated more than `CLOCK_SKEW_S_MAX` in the future are skipped. Otherwise, such a record would count
+    as the person's latest, and override everything that they sign before that date.
     """
     declines: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + CLOCK_SKEW_S_MAX

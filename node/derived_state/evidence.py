@@ -20,7 +20,10 @@ from comity.protocol.decision_inputs.editions import Edition
 
 
 def supports_device_evidence(core: CoalitionCore) -> bool:
-    """Check whether a coalition's evaluation rules support hardware attestation, challenges, and lock files."""
+    """Check whether a coalition's protocol version supports hardware attestation.
+
+    The same version adds support for attestation challenges (nonces that prove freshness) and lock files.
+    """
     return core.record_set.edition >= Edition.THIRD
 
 
@@ -72,9 +75,10 @@ def collect_source_digests(groups: Iterable[PartitionGroup]) -> set[bytes]:
 
 
 def has_different_evidence(core: CoalitionCore, tracked: TrackedIntent, context: StepMeasurement) -> bool:
-    """Check whether an intent's attestation evidence differs from a step's measurement of its own code.
+    """Check whether the evidence attached to an intent differs from what a step now reports about its own code.
 
-    `context` is that measurement. Missing evidence and hardware evidence both count as different.
+    `context` is the step's current measurement of its code. The result is also true if the intent has no evidence, or
+    if its evidence comes from attestation hardware.
     """
     evidence = tracked.get_attestation()
     measured = build_context_measurement(core, context, collect_source_digests(tracked.intent.body.classes))

@@ -68,7 +68,11 @@ def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
 def explain_export_indicator(core: CoalitionCore, asset: str, declared_indicator: str = "") -> str:
     """Explain why an asset appears to be sent outside the organization, or return an empty string if it doesn't.
 
-    The evidence is a share with partners, the reason that the asset's step declared, or the asset's name.
+    The first of these signs that applies is used:
+
+    1. The asset is shared with partners.
+    2. The step that writes the asset has reported a sign of its own (`declared_indicator`).
+    3. The asset's name suggests an export.
     """
     if list_sharing_coalitions(core, asset):
         return "it is shared with partners"
@@ -92,8 +96,8 @@ def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_ind
 def _is_explicit_export_decision(rule: AssetRule) -> bool:
     """Check whether a policy entry explicitly decides whether its assets are exports.
 
-    Most entries do. The exception is a wildcard entry that makes assets internal, which is only a default. Such an
-    entry still counts as explicit if its pattern looks like the name of an export.
+    This is true for every entry except a wildcard entry that makes assets internal, because such an entry is only a
+    catch-all default. However, even that entry counts as explicit if its pattern looks like the name of an export.
     """
     path = AssetName.from_id(rule.pattern).path
     if rule.export is not None:

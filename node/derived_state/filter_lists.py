@@ -73,7 +73,10 @@ def find_lists_affected_by_audit_mode(core: CoalitionCore, lists: Iterable[str],
 def find_latest_list_records(
     core: CoalitionCore, name: str, realm: str
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-    """Return the records of a filter list's latest version, each paired with the core of its coalition."""
+    """Return the materialization records of a filter list's latest version, one per coalition that has it.
+
+    Each item is a pair of the coalition's core (the object that manages its records) and the record.
+    """
     heads = find_latest_heads(core.coalitions, resolve_asset_id(core, name), "", realm)
     return [
         (list_core, version)

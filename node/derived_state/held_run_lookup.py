@@ -52,8 +52,8 @@ class HeldRun:
     """A run that is paused (held) in the orchestrator's queue until it is permitted.
 
     Attributes:
-        origin: the ID of the run that the intents belong to. If this run continues an earlier run, that is the earlier
-            run. Otherwise, it is this run.
+        origin: the run ID under which this run's intents are submitted. It is normally this run's own ID. If this run
+            continues an earlier run, it is the earlier run's ID.
         since: when the run was first held, as a Unix timestamp in seconds.
         resumes: the finished runs that this run re-executes. This run may be waiting for an intent that one of them
             submitted.
@@ -82,10 +82,14 @@ class HeldRun:
 
     @property
     def intent_owner_runs(self) -> frozenset[str]:
-        """The IDs of the runs that may have submitted this run's intents.
+        """The IDs of all runs that may have submitted the intents that this paused run is waiting for.
 
-        These are the run that this run continues (or this run itself) and the runs that it re-executes. Their intents
-        are no longer needed once this run finishes.
+        These are:
+
+        - The paused run itself or, if it continues an earlier run, that earlier run.
+        - Any finished runs that the paused run re-executes.
+
+        The intents of all these runs are no longer needed once the paused run finishes.
         """
         return frozenset((self.origin, *self.resumes))
 

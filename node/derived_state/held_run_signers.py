@@ -44,11 +44,11 @@ ASSETS_MAX: Final = 256
 def find_signable_held_run(
     core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[ReasonEntry], public_key_hex: str
 ) -> Json:
-    """Describe the paused run that is waiting for a launch ticket for an intent, and who can sign the ticket.
+    """Describe the paused run whose launch ticket an intent is waiting for, and whether a given key can sign it.
 
     Returns `None` if no run is waiting for a ticket. Otherwise, the result lists the credentials that were issued for
-    the public key `public_key_hex`. Each has a `why` field that explains why its holder can't sign, or is empty if they
-    can.
+    the key `public_key_hex`. Each credential has a `why` field that explains why its holder can't sign the ticket. The
+    field is empty if the holder can sign.
 
     Raises:
         `RequestRefusedError`: with the code `form_invalid`, if the public key is malformed.

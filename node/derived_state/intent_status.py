@@ -80,9 +80,9 @@ def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 def _load_member_records(
     core: CoalitionCore, intent: bytes, body_type: type[B], member: str
 ) -> list[VerifiedRecord[B]]:
-    """Load and verify one member's records of one type about an intent.
+    """Load and verify the records of one type that a given member wrote about an intent.
 
-    Other members' records are not verified, because they may have written many.
+    Filtering by member first avoids verifying other members' records, of which there may be many.
     """
     records = core.store.find_by_subject(intent, KIND_BY_BODY_TYPE[body_type], member=member)
     return core.record_set.get_all((record.id for record in records), body_type)

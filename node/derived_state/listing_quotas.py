@@ -1,6 +1,7 @@
 """Truncates long listings so that each member gets an equal share, and no member can crowd out another's records.
 
-A record's timestamp is chosen by its author, and may be years in the future.
+Simply listing the newest records would not be safe, because a member chooses its records' timestamps and could date
+them years in the future.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Finds the columns of an existing version that a newer `policy.toml` setting masks, pseudonymizes, or generalizes.
 
 Such a setting removes the column's class, so that the column is transformed instead of dropped. However, versions that
-were written before the setting still contain the original values, which no class protects anymore. The node therefore
-doesn't let any step read those versions.
+were written before the setting was added still contain the original values. Without the class, nothing would stop a
+downstream step from passing those values on, so the node doesn't let any step read those versions.
 """
 
 from __future__ import annotations

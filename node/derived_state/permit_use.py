@@ -47,7 +47,8 @@ def is_permit_invalidated(
     done under it:
 
     - A record that only repeats what the voters already knew.
-    - A member's withdrawal of its own approval or report, if the permit's terms don't depend on it.
+    - A record in which a member retracts its own approval or report, provided that the permit would be the same without
+      that approval or report.
 
     Raises:
         `RequestRefusedError`: with the code `not_permitted` or `governance_missing`, if this node lacks the records
@@ -205,9 +206,9 @@ def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, 
     """Compute how revocations, invalidations, and similar *adverse* records affect the evaluation of an intent.
 
     Returns:
-        A pair. The first item summarizes the effects in a form that doesn't depend on who signed the adverse records.
-            The second contains the IDs of the approvals, check results, and similar reports that are now void. Those
-            are not included in the first item.
+        A pair `(effects, voided)`. `voided` contains the IDs of the approvals, check results, and similar reports that
+            the adverse records cancel. `effects` summarizes all other effects, in a form that doesn't depend on who
+            signed the adverse records.
     """
     adverse = evaluate_adverse_records(
         context.candidates,

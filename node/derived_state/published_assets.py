@@ -91,7 +91,9 @@ def count_omitted_partner_versions(core: CoalitionCore) -> int:
 def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
     """Select the latest version of each partition of the partners' assets, up to a limit for each partner domain.
 
-    If a domain exceeds `PARTNER_SLOTS_MAX` versions, its assets with the most partitions are truncated to equal shares.
+    The limit is `PARTNER_SLOTS_MAX` versions. If a domain has more, the assets with the most partitions are cut down to
+    an equal number of versions each.
+
     Returns the selected versions, and the number of omitted versions for each asset.
     """
     chosen: list[Head] = []

@@ -28,9 +28,9 @@ _Sources: TypeAlias = frozenset[tuple[str, str]]
 
 
 class Exclusion(NamedTuple):
-    """An asset that its owner has shared, but not with the member in question.
+    """A partner's asset that is shared with some members, but not with the intended recipient of a copy.
 
-    If this node doesn't know whom the owner shares its assets with, `asset` is `ANY_ASSET`.
+    If this node doesn't know whom the partner shares its assets with, `asset` is the placeholder `ANY_ASSET`.
     """
 
     core: CoalitionCore
@@ -124,10 +124,10 @@ def _trace_sources(newest: _CoalitionVersion) -> _Sources:
 
 
 def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_CoalitionVersion], _Sources]:
-    """Return the versions that a version was directly derived from, and placeholders for those that can't be found.
+    """Return a version's direct inputs (parents), and placeholders for any parents whose records are missing.
 
-    If a parent version's record is missing, any asset of the version's owners may have been the source. Each
-    placeholder is therefore an `(owner, ANY_ASSET)` pair.
+    A missing parent could be any asset that belongs to one of the version's owners. The placeholders are therefore
+    `(owner, ANY_ASSET)` pairs, one for each owner.
     """
     body = version.body
     ids = set(body.inputs)
@@ -158,9 +158,9 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
 
 
 def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
-    """Compute the partner assets that a version is derived from, starting from those of its parents (`inherited`).
+    """Compute the partner assets that a version is derived from, for deciding who may receive the version.
 
-    The inherited set is adjusted in three ways:
+    `inherited` contains the same result for the version's direct inputs. That set is adjusted in three ways:
 
     - An asset is removed if its owner waived the right to consent.
     - An asset is removed if it belongs to the version's writer, because that writer chose the version's recipients

@@ -1,6 +1,7 @@
-"""Checks steps against the coalition's limits on assets, columns, and inputs, and describes exceeded limits.
+"""Checks steps against the coalition's limits on the number of assets, columns, and inputs.
 
-The limits depend on the coalition's edition (protocol version). The messages also cover policies that exceed a limit.
+The limits depend on the coalition's protocol version. This module also builds the error messages for a step or a policy
+that exceeds a limit.
 """
 
 from __future__ import annotations

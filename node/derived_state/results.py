@@ -56,9 +56,10 @@ VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 
 def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
-    """Yield the latest version of each of this organization's partitions that is subject to per-version approval.
+    """Yield the latest version of each of this organization's partitions whose versions need individual approval.
 
-    A partition is included if any policy or pooled-query offer, current or past, has required that approval.
+    The approval is needed before a version is released to a partner. It can be required by a policy, or by an offer of
+    a table for pooled queries. Past policies and offers count as well as current ones.
     """
     own_member, policies = (
         core.record_set.epoch.members.get(core.identity.member),
@@ -96,8 +97,10 @@ def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
 def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
     """Check whether a version needs its own approval before it is released to the recipient `to`.
 
-    The result is true if, in any coalition, the version is awaiting such an approval, has awaited one before, or would
-    need one.
+    The result is true if one of these holds in any coalition:
+
+    - The version is awaiting such an approval, or has awaited one before.
+    - Releasing the version now would require such an approval.
     """
     for coalition_core, counterpart in list_records_across_coalitions(core, version):
         if not uses_per_version_approval(coalition_core.record_set):
@@ -114,10 +117,10 @@ def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, 
 def list_shareable_records(
     core: CoalitionCore, version: VersionRecord, member: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
-    """Find the coalitions through which a version could be released to a recipient, and its record in each.
+    """List the coalitions through which a version could be released to a recipient.
 
-    The recipient, `member`, is either a member ID or `EVERYBODY`. For a member ID, only the first such coalition is
-    returned.
+    Each coalition is paired with the version's materialization record in that coalition. The recipient, `member`, is
+    either a member ID or `EVERYBODY`. For a member ID, only the first suitable coalition is returned.
     """
     records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
     if member != EVERYBODY:
@@ -371,8 +374,8 @@ def _get_applied_filter_lists(version: VersionRecord) -> set[str]:
 def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> set[str]:
     """Return the filter lists that were applied to the rows from which a site computed its pooled query response.
 
-    The lists were not applied to the response itself, but to an extract of the site's table. That extract is another
-    output of the response's permit.
+    The lists were not applied to the response itself, but to the filtered copy of the site's table (the *extract*) that
+    the query ran on. One permit covers both the extract and the response, so the lists are read from that permit.
     """
     permit = (
         core.record_set.get(version.body.permit, Permit)

@@ -31,7 +31,7 @@ def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
 def find_returned_columns(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
     """Return the columns that a step last returned for an asset, or `None` if none are stored.
 
-    The first coalition's store contains this information for all coalitions.
+    The node stores these columns only once, in the database of the first coalition that it joined.
     """
     row = core.coalitions.first.store.find(ReturnedColumnsRow, core.identity.member, asset)
     return decode_returned_columns(row) if row is not None else None

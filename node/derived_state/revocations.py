@@ -109,8 +109,9 @@ def compute_credential_state(
 def compute_replacement_times(core: CoalitionCore, now: int) -> dict[bytes, int]:
     """Map the ID of each replaced credential to the time its replacement takes effect, which may be in the future.
 
-    A credential is replaced once it has been renewed for the same holder, possibly several times in a row. A renewal
-    that is no longer valid replaces nothing, unless it has itself been replaced by a valid one.
+    Renewing a credential for the same holder creates a chain of credentials. A valid credential replaces all earlier
+    credentials in its chain, even if some of those in between are no longer valid. An invalid credential replaces
+    nothing by itself.
     """
     since: dict[bytes, int] = {}
     for record in core.record_set.list_by_type(Credential):

@@ -51,10 +51,10 @@ def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
 
 
 def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) -> bool:
-    """Check whether the digest of data that a step discards, such as an extract, must be salted.
+    """Check whether a salt is needed for the digest of data that a step uses but doesn't store, such as an extract.
 
-    This is the case if the step's output or any of its inputs has a salted digest. An unsalted digest of the discarded
-    data could then let someone confirm a guess about that content.
+    A salt is needed if the step's output or any of its inputs has a salted digest. Otherwise, someone could use the
+    unsalted digest to confirm a guess about the content of that output or input.
     """
     if asset in find_outputs_to_salt(step):
         return True
@@ -72,11 +72,12 @@ def _iter_permitted_outputs(
 ) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
     """Yield a step's permitted outputs in each coalition, as candidates for having their digests salted.
 
-    Nothing is yielded for an adoption, because it writes no data.
+    Nothing is yielded if the step adopts existing data, because it then writes nothing.
 
-    Salting also requires the fifth edition (version) of the protocol. An asset version has the same digest in every
-    coalition, so it is enough for one of the step's coalitions to use that edition. If any of those coalitions includes
-    partners, only such coalitions count, because the salt is meant to hide the content from partners.
+    Nothing is yielded either unless one of the step's coalitions uses version 5 or later of the protocol, which salting
+    requires. One such coalition is enough, because an asset version has the same digest in every coalition. The salt is
+    meant to hide the content from partners, so this check ignores single-member coalitions unless the step has no
+    others.
     """
     cores = [core for core, _, _ in step]
     deciding_cores = [core for core in cores if not core.is_sole_member] or cores

@@ -56,7 +56,11 @@ def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
 
 
 def is_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
-    """Check whether a version was sealed when it was written, or may have been sealed in place afterward."""
+    """Check whether a version's data may be sealed (encrypted).
+
+    This is true if the version was sealed when it was written. It is also true if a current policy requires sealing,
+    because the stored data may have been encrypted afterward.
+    """
     return bool(version.body.seal) or must_be_sealed(core, version)
 
 
@@ -102,10 +106,10 @@ def iter_permitted_inputs(
     classes: Iterable[PermittedGroup],
     among: Iterable[bytes] | None = None,
 ) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
-    """Yield the input versions of some permitted outputs, each paired with the coalition that has its record.
+    """Yield `(coalition, input version)` for each input of the given permitted outputs.
 
-    Inputs from other coalitions are always included. To limit the inputs from the intent's own coalition, pass their
-    IDs in `among`.
+    The coalition is the one that has the input's record. If `among` is given, inputs from the intent's own coalition
+    are yielded only if their IDs are in `among`. Inputs from other coalitions are always yielded.
     """
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:

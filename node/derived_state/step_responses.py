@@ -252,7 +252,7 @@ def _list_unpermitted_outputs(
 ) -> list[OmittedOutput]:
     """Return the outputs of an intent that were not permitted, each with the voters' causes and unmet requirements.
 
-    `claims` are the parts of the permit, one for each permitted group of outputs.
+    `claims` contains the permit's entries, one for each group of outputs that was permitted.
     """
     claimed = {claim.index for claim in claims}
     unpermitted: list[OmittedOutput] = []

@@ -30,9 +30,9 @@ A step can read 10,000 versions, and a held run polls its inputs every second.
 def find_outdated_columns(
     core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None
 ) -> tuple[str, ...]:
-    """Return the columns of an existing version that the policy now withholds, but that a step could pass on.
+    """Return the columns of a step's input that the policy now withholds, but that the step could pass downstream.
 
-    The version is one of the step's inputs, and was written under a less strict policy.
+    An input version can contain such columns if it was written when the policy was less strict.
 
     Args:
         output_columns: The columns that the step writes, or `None` if it may write any column.
@@ -105,11 +105,11 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
 def require_input_meets_current_policy(
     core: CoalitionCore, asset: str, partition: str, realm: str, output_columns: frozenset[str] | None
 ) -> None:
-    """Check that the latest version of an input contains no column that the current policy withholds.
+    """Check that the latest version of a step's input contains no column that the current policy withholds.
 
-    Existing versions don't change when policies become stricter. If a version contains columns that are now withheld,
-    the node requests no vote for a step that reads it until the writer rematerializes it. Only this node performs the
-    check. Voters do not repeat it.
+    Existing versions don't change when policies become stricter, so a version can contain columns that are now
+    withheld. Steps can't read such an input until its writer rematerializes it. The step's own node performs this check
+    before it requests votes, and the other nodes don't repeat it.
 
     Raises:
         `RequestRefusedError`: `input_without_lineage`. The message lists the columns and the member that must

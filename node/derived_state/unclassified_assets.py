@@ -50,7 +50,10 @@ def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
 
 
 def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
-    """Return a version's personal columns. If Comity did not see its data, assume that it has its inputs' columns."""
+    """Return a version's personal columns.
+
+    If Comity never saw the version's data, the version is assumed to have the same columns as its inputs.
+    """
     names = list(version.body.content.columns)
     if not names and (returned_columns := find_returned_columns(core, version.body.asset)):
         names = list(map(escape_column_name, returned_columns.columns))

@@ -1,13 +1,13 @@
-"""Finds the classified columns that an output may contain even though it does not declare them.
+"""Finds the classified columns that a step's output may contain even though it does not declare them.
 
-The candidates are the classified columns of the output's inputs, and the columns that a policy classifies for the
-output.
+These *candidate* columns come from two places: the classified columns of the output's inputs, and the columns that the
+output's own policy entry classifies.
 
-Voting nodes assume that an output has only its declared columns, so it inherits no classes from the others. This module
-makes that assumption safe in one of two ways:
+Voting nodes assume that an output has only its declared columns, so they assign it no classes for the candidates. This
+module makes that assumption safe in one of two ways:
 
 - If Comity will never inspect the output's data, the candidates are added to the intent as if they were declared.
-- Otherwise, the pipeline integration receives the candidates, and must check that the output doesn't contain them.
+- Otherwise, the candidates are sent to the step, which must check that the output doesn't contain them.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ def add_undeclared_columns(
     outputs: Mapping[str, OutputSpec],
     assumed_inputs: Iterable[VerifiedInput],
 ) -> tuple[PartitionGroup, ...]:
-    """Declare the classified columns that an output may contain, if Comity will not inspect that output's data.
+    """Add to an intent's outputs the classified columns that they may contain but don't declare.
 
-    Takes the outputs of an intent, as groups of partitions, and returns them with those columns added. Columns from
-    another coalition's inputs are not added, because column names are never passed between coalitions.
+    This is done only for outputs whose data Comity will not inspect. The outputs are passed and returned as groups of
+    partitions. Columns of inputs from another coalition are not added, because column names are never passed between
+    coalitions.
     """
     if not any(output.is_unseen for output in outputs.values()):
         return tuple(partition_groups)
@@ -77,10 +78,12 @@ def annotate_omitted_columns(
     partition_groups: Sequence[PartitionGroup],
     crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
-    """Annotate each permitted output with the classified columns that the step must check for.
+    """Annotate each permitted output with the classified columns that the step must look for in the output's data.
 
-    These are the columns that the output does not declare, and the columns that would lose their class if the step
-    renamed them.
+    There are two kinds:
+
+    - Classified columns that the output may contain but doesn't declare.
+    - Classified input columns that would lose their class if the step copied them under a new name.
 
     Args:
         crossed: The step's input versions from other coalitions, keyed by the opaque ID that the intent uses for each
@@ -135,9 +138,10 @@ def _find_classes_lost_by_rename(
 ) -> list[ClassifiedColumnKeys]:
     """Return the classes that a step could strip from an input column by writing the column under a new name.
 
-    This function is for outputs that declare their columns, and `build_classified_keys` is for those that don't. A
-    class is returned only if some output column could be such a renamed copy, because neither a policy nor a column
-    annotation accounts for that column.
+    A class is returned only if some output column could be such a renamed copy. An output column is ruled out if a
+    policy or a column annotation already determines whether it has the class.
+
+    This function is for outputs that declare their columns. For other outputs, use `build_classified_keys`.
     """
     rules = (bundle.find_asset_rule(group.asset) for bundle in governance.policies)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
@@ -273,7 +277,8 @@ def compute_column_classes(
 def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]:
     """Invert a mapping from classes to columns, so that each column's name hash (key) maps to one of its classes.
 
-    A class that applies to every column of a table is omitted, because an output's declared columns inherit it anyway.
+    A class that applies to a whole table, rather than to specific columns, is omitted. Such a class can't get lost,
+    because all declared columns of a downstream output inherit it.
     """
     return {
         key: label[0] for label in sorted(classified) for key in classified[label] if key != ALL_COLUMNS_KEY
@@ -285,9 +290,11 @@ def build_classified_keys(
 ) -> list[ClassifiedColumnKeys]:
     """Return the classes that a step could strip from an input column by writing the column under a new name.
 
-    This function is for outputs that declare no columns. For those, the permit's `state` lists the classified columns
-    of both the inputs and the output. Each class is returned with the name hashes (keys) of the input columns and of
-    the output columns that have it.
+    Each class comes with two sets of column name hashes (keys): one for the input columns that have the class, and one
+    for the output columns that have it.
+
+    This function is for outputs that declare no columns. Both sets are read from `state`, the part of the permit that
+    lists the classified columns.
     """
     input_keys, output_keys = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
     for (name, origin), keys in unpack_column_classes(

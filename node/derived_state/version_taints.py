@@ -1,4 +1,7 @@
-"""Lists and describes what taints a version: authority that was later revoked, and inputs that were invalidated."""
+"""Lists and describes a version's *taints*, the problems that were found in its lineage after it was written.
+
+A taint is either a revoked credential or certificate, or an invalidated input.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +33,13 @@ A credential chain has at most eight links, and one taint per link is enough.
 def list_version_taints(
     core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord
 ) -> list[LaterProblem]:
-    """List the problems that were discovered in a version's lineage after the version was written.
+    """List the problems (*taints*) that were discovered in a version's lineage after the version was written.
 
-    A problem (*taint*) is either a revoked credential or certificate that the version relies on, or an invalidated
-    input. These problems are taken into account the next time that a step requests to use the version.
+    The problems are taken into account the next time that a step requests to use the version. There are two types:
 
-    An entry for an invalidated input has the kind `observation`. In an entry for a revocation, `compromised_since` is 0
-    unless the revocation states when the key was compromised.
+    - An input was invalidated. The `kind` field of such an entry is `observation`.
+    - A credential or certificate that the version relies on was revoked. The entry's `compromised_since` field is 0
+      unless the revocation states when the key was compromised.
     """
     record_set = core.record_set
     authority_ids: list[bytes | None] = [

@@ -80,9 +80,10 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
 
 
 def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
-    """Return the run that started producing a version, or a reference with empty names if the run is unknown.
+    """Return the orchestrator run that started producing a version.
 
-    This run may be a continuation of the run that submitted the intent.
+    This is not always the run that submitted the intent, because a later run can continue that run. If the run is
+    unknown, the result is a `RunReference` with empty fields.
     """
     started = core.record_set.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")

@@ -77,7 +77,7 @@ def read_program_response(program: ChildProcess, within_s: float = LOAD_TIMEOUT_
 
 
 class CodeLocationSummary(msgspec.Struct, frozen=True):
-    """A description of one Dagster code location, as reported by the bridge.
+    """A description of one Dagster code location, as reported by the subprocess that loaded it.
 
     Attributes:
         read: the assets that the code location reads but doesn't materialize.
@@ -96,7 +96,7 @@ def read_code_location_tables(
     """Load Dagster code locations and return their tables, keyed by each location's file or module.
 
     Each location is loaded in its own process, because two locations can contain modules with the same name. If
-    `traces` is set, SQL is also parsed to find its columns.
+    `traces` is set, the assets' SQL is also parsed to determine their columns.
     """
     locations: dict[str, CodeLocationSummary] = {}
     parallelism = os.cpu_count() or 1

@@ -97,8 +97,8 @@ def build_governance_facet(
 
     Args:
         decision: The ID of a permit or a refusal.
-        output: The output, if it was permitted. Otherwise, its position in the intent's list of partition groups
-            (partitions that are decided together).
+        output: The output's `PermittedPartition`, if it was permitted. Otherwise, an index into the intent's list of
+            outputs, in which each item is a group of partitions that are decided together.
         rule_messages: The human-readable message of each rule, keyed by rule ID.
     """
     header, decision_body = records.get_header(decision), records.get_decision(decision)
@@ -145,8 +145,9 @@ def build_governance_facet(
 def get_file_sha256(content: Content) -> str:
     """Return the hex SHA-256 hash of a version's file, or `""` if the recorded digest is not a plain file hash.
 
-    A digest is not a plain file hash if it is salted, or if it covers a table, a value, or a directory. The media type
-    is checked too, because version 1 of the protocol has no other way to say what a digest covers.
+    A digest is not a plain file hash if it is salted, or if it is the digest of a table, a value, or a directory.
+    Records from version 1 of the protocol indicate the kind of digest only through their media type, so this function
+    checks the media type too.
     """
     is_file = content.bound_by is None and not content.media_type.startswith("application/vnd.comity.")
     return content.digest.hex() if is_file and not content.salted else ""
