@@ -191,9 +191,10 @@ def open_cores(
     directory: NodeDirectoryContents,
     failed: Mapping[NodeDirectory, str],
 ) -> tuple[list[tuple[NodeDirectoryContents, CoalitionCore]], dict[NodeDirectory, str]]:
-    """Open every coalition in a node directory, and return their cores and the reason for each failure.
+    """Open every coalition in a node directory, and return a `CoalitionCore` for each one that opened.
 
-    A core is the part of the node that serves one coalition.
+    A `CoalitionCore` is the part of the node that serves one coalition. The result also gives the reason why each
+    remaining coalition is unavailable.
 
     Args:
         failed: The coalitions that must not be opened, each with the reason.
@@ -293,7 +294,7 @@ def _reraise_as_store_error() -> Generator[None]:
 def _has_run_before(directory: NodeDirectoryContents) -> bool:
     """Check whether this organization may have run a node before, on this machine or another.
 
-    An earlier node may have written records that a new store lacks.
+    If so, a newly created store may be missing records that the earlier node wrote.
     """
     own_certificates = (
         cert
@@ -416,10 +417,10 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
 
 
 def _has_stopped_signing(directory: NodeDirectoryContents, own_log: NodeLog, key: bytes) -> bool:
-    """Check whether the node's key must no longer sign, because the disk was reverted to an earlier state.
+    """Check whether the node must stop signing with `key`, because its disk was reverted to an earlier state.
 
-    The operator recovers from such a revert by replacing the key. If `key` is such a replacement, this function also
-    records the revert as a restore.
+    The operator recovers from a revert by replacing the node's key. If `key` is already the replacement, this function
+    also records the revert as if the node had been restored from a backup.
     """
     # The key renewal command records the restore too, but it may have been interrupted or may have run before a witness
     # responded.

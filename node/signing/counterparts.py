@@ -49,10 +49,10 @@ def load_member_records(signing: SigningContext, kind: str, member: str) -> list
 
 
 def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """Find the counterparts of `record`, a credential or node certificate, in the node's other coalitions.
+    """Find the equivalents of a credential or node certificate (`record`) in the node's other coalitions.
 
-    A counterpart has the same holder and the same key as `record`, and lists the same environment first. Expired and
-    revoked counterparts are left out.
+    An equivalent record has the same holder and the same key. For a credential, the first entry in its list of
+    environments must match too. Expired and revoked records are left out.
     """
     if not signing.home.has_multiple_coalitions:
         return []
@@ -77,14 +77,14 @@ def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> l
 
 
 def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """Find the credentials that are linked to the credential `record` through `comity renew`.
+    """Find the earlier and later credentials that `comity renew` has linked to the credential `record`.
 
-    Two credentials are linked if they have the same key and terms, and the newer one lists the older one in its
-    header's `subject` field. A reference in the `previous` field alone is not a link, because a program may reissue a
-    credential and then revoke one of the two.
+    Two credentials are linked if they have the same key and permissions, and the newer one lists the older one in its
+    header's `subject` field. The `previous` field alone doesn't link them, because a program may reissue a credential
+    and then revoke only one of the two.
 
-    Expired and revoked credentials are left out. If `record` belongs to an automated job, the credentials that renew
-    `record` are left out too, because a job switches to its new credential by having the old one revoked.
+    Expired and revoked credentials are left out. For an automated job, later credentials are left out too, because a
+    job switches to its new credential by having the old one revoked.
     """
     if record.header.kind != "credential":
         return []
@@ -148,7 +148,7 @@ def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list
 
 
 def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
-    """Return a copy of the signing identity `holder` that acts under `credential`, in another coalition.
+    """Return a copy of a signing identity (`holder`) that uses a credential from another coalition.
 
     The copy signs with the same key as `holder`.
 

@@ -185,10 +185,11 @@ def _require_delegator_options_together(under: str, key: Path | None) -> None:
 def build_credential_patterns(
     member: str, read_patterns: Sequence[str], write_patterns: Sequence[str], domains: Iterable[str]
 ) -> list[str]:
-    """Build a credential's asset patterns from the patterns that its holder may read and may write.
+    """Build the list of asset patterns for a credential, from what its holder may read and write.
 
-    Write patterns are used as they are. Each read pattern is converted to a pattern for extracts, the restricted copies
-    of tables that an agent queries.
+    A credential lists only what may be written, so the write patterns are used as they are. An agent reads a table by
+    writing an extract (a restricted copy) of it. Each read pattern is therefore converted to a pattern that matches
+    those extracts.
 
     Raises:
         ConfigError: if a write pattern already covers all extracts, so that `read_patterns` would restrict nothing.

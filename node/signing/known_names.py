@@ -89,7 +89,10 @@ class KnownNames:
 
 
 def _may_overlap(one: AssetName, other: AssetName) -> bool:
-    """Check whether two asset patterns may cover the same asset, by matching each against the text of the other."""
+    """Check whether two asset patterns may cover the same asset.
+
+    The check treats one pattern as a literal asset name and matches the other against it, in both directions.
+    """
     if "*" not in (one.member, other.member) and one.member != other.member:
         return False
     left, right = f"x/{one.path}", f"x/{other.path}"

@@ -31,8 +31,9 @@ from comity.protocol.serialization.identifiers import Digest
 def list_publisher_warnings(signing: SigningContext, member: str, kind: str | None = None) -> list[str]:
     """Return the warnings to show to a member who publishes reference values.
 
-    If the coalition doesn't list the member as a publisher, the only warning says so. Otherwise, the warnings describe
-    what the hardware's measurements of a machine don't cover. `kind` specifies the type of hardware.
+    If the coalition doesn't list the member as a publisher, return a single warning that says so. Otherwise, return
+    warnings about the limits of attestation on the type of hardware given by `kind`, that is, what its measurements
+    don't cover.
 
     Raises:
         ConfigError: if the node doesn't belong to a coalition.

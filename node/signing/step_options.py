@@ -30,9 +30,11 @@ EMPTY_CODE_DIGEST: Final = sha256(b"").hex()
 class StepOptions:
     """The command-line options that describe a step. An asset may include a partition, as in `orders@2026-01-01`.
 
-    `reversible` and `isolates` describe the store that the outputs are written to. If either is `None`, an output that
-    comes from the `--step` file keeps the value in that file. An output that comes from an option is assumed to be in a
-    versioned store, for which both are true.
+    `reversible` and `isolates` describe the store that the outputs are written to. If one of them is `None`, its value
+    depends on where the output was specified:
+
+    - An output from the `--step` file keeps the value in that file.
+    - An output from a command-line option gets `True`, because its store is assumed to be versioned.
 
     Attributes:
         reversible: whether a write can be undone.

@@ -161,16 +161,17 @@ def _replace_unpivot(tree: Any, pivot: Any) -> Any:
 
 
 def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) -> None:
-    """Rewrite a query so that sqlglot doesn't trace an expression differently from how the database reads it.
+    """Rewrite the expressions in a query whose lineage sqlglot would otherwise get wrong.
 
-    This runs before sqlglot qualifies each column with its table. It adds a reference to the column that such an
-    expression really reads, or a placeholder if that column is unknown.
+    sqlglot reads some expressions differently than the database does. Each of these gets a reference to the column that
+    it really reads, or a placeholder if that column is unknown. This runs before sqlglot qualifies each column with its
+    table.
 
     Args:
         columns: the column names of all tables in the query.
 
     Raises:
-        AmbiguousLineageError: if such an expression affects more than one result column.
+        AmbiguousLineageError: if a misread expression affects more than one result column.
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise AmbiguousLineageError
@@ -329,10 +330,11 @@ def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> Non
 
 
 def _mark_shadowed_columns(select: Any, dialect: str) -> None:
-    """Widen the lineage of a subquery's columns wherever a column name may be ambiguous.
+    """Add extra lineage sources to those columns of a subquery whose names may be ambiguous.
 
-    A column with a duplicate name is marked as having unknown sources. An expression such as `unnest` may expand to
-    columns of any name, so its source columns are also added to the columns that follow it.
+    A column with a duplicate name is marked as having unknown sources. An expression such as `unnest` can produce
+    columns of any name, which may hide the columns that follow it in the SELECT. Those later columns therefore also get
+    the expression's sources.
     """
     repeated = {
         strip_duplicate_suffix(name)

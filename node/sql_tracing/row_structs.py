@@ -104,7 +104,10 @@ def _list_sources(select: Any) -> list[Any]:
 
 
 def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
-    """Return the alias of the table whose whole row an aggregate returns, or an empty string."""
+    """Return the table alias in an aggregate call that picks a whole row, such as `c` in `arg_max(c, x)`.
+
+    Return an empty string if the call's argument doesn't clearly refer to a whole row.
+    """
     argument = call.this.this if isinstance(call.this, exp.Order) else call.this
     # With a count, `arg_max` returns a list.
     if not isinstance(argument, exp.Column) or argument.table or call.args.get("count"):

@@ -110,8 +110,8 @@ class QueryTables:
         """Infer the columns of each table whose schema is unknown, from the column names that the query uses.
 
         Returns:
-            Whether the inference is certain. It is uncertain if a union combines the `*` of such a table by position,
-                because the combined columns then have to be assumed to have the same names.
+            Whether the inference is certain. It is uncertain if a union matches columns by position and one side
+                selects `*` from such a table. The matched columns are then assumed to have the same names.
         """
         all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
@@ -138,8 +138,8 @@ class QueryTables:
     def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
         """Assume that the column `name` belongs to the first table in `sources` whose schema is unknown.
 
-        `sources` are the tables and subqueries that the column could come from. Subqueries are searched through their
-        `*`. Nothing is added if one of `sources` already has the column.
+        `sources` are the tables and subqueries that the column could come from. For a subquery, the search continues in
+        the tables from which it selects `*`. If one of `sources` already has the column, nothing changes.
         """
         if any(self._has_column(source, name, by_query) for source in sources):
             return

@@ -49,13 +49,13 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         id: the ID of the request, which is also the run ID in the request's intents.
-        chain: the agent and everyone who delegated authority to it. It is empty unless the request counts toward their
-            usage limits.
-        tickets: the launch tickets, in the same format as in `StepRequest`. They are stored only if an intent was
-            submitted under them.
+        chain: the agent and everyone who delegated authority to the agent. The request counts toward the usage limits
+            of everyone listed. The list is empty for a request that isn't counted.
+        tickets: the launch tickets, in the same format as in `StepRequest`. They are stored only if they were used to
+            submit an intent.
         versions: the materialization records of the tables that the request reads, by asset.
-        opens: whether the first entry of `intents` was submitted for this request, instead of being reused from an
-            earlier request. If so, later queries may reuse that intent's permit.
+        opens: whether this request submitted a new intent (the first entry of `intents`) instead of reusing an earlier
+            request's. Later queries may reuse the new intent's permit.
         detail: the reason for a failure, intended for the organization's staff. It may mention file names.
     """
 

@@ -36,7 +36,7 @@ class OutputRow(TableRow, frozen=True):
 class VersionRow(TableRow, frozen=True):
     """An index row for a committed version of an asset.
 
-    `has_subjects` is true if the version has an index of data subjects.
+    `has_subjects` is true if the version has an index of the people that its rows are about.
     """
 
     table = "versions"
@@ -46,9 +46,9 @@ class VersionRow(TableRow, frozen=True):
 
 
 class InputRow(TableRow, frozen=True):
-    """An index row that links an intent or a materialization record to one version that it reads.
+    """An index row that says that an intent or a materialization record has one particular version as an input.
 
-    `promoted` is true if the row belongs to the materialization record of a committed version.
+    `promoted` is true if the reader is a materialization record whose own version was committed.
     """
 
     table = "inputs"

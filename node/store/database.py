@@ -227,10 +227,11 @@ class Database:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def sync(self) -> None:
-        """Sync all commits to disk, if other nodes may rely on a record that hasn't been synced yet.
+        """Sync all commits to disk, if the store has an unsynced record that other nodes may rely on.
 
-        Other nodes rely on two sequences of records. One is the node's log, which contains everything that the node
-        signs. The other is the feed, which peers read in order while remembering their positions.
+        Other nodes rely on two groups of records. One is the node's append-only log, which contains everything that the
+        node signs. The other is the list of records that peers download in order, because each peer remembers its
+        position in that list.
         """
         if self._needs_sync:
             with self.open_batch(durable=True):
@@ -315,10 +316,10 @@ class Database:
     def _increment_counter(
         self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any
     ) -> int:
-        """Return the next value of a counter that has no gaps.
+        """Increment one of the store's gapless counters, and return the new value.
 
-        On first use, the SQL `statement` looks up the highest stored value. If nothing is stored yet, the counter
-        starts at `first`.
+        Counters are cached in memory. The first call for a counter runs the SQL query `statement` to find the highest
+        value in the database. If the query finds none, the counter starts at `first`.
         """
         last = self._last_counter_values.get((counter, scope))
         if last is None:

@@ -26,10 +26,10 @@ def build_head_name(asset: str, realm: str) -> str:
 
 
 def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
-    """List the lookup names under which the store may save a new version as the asset's latest version.
+    """List the lookup keys under which the store tracks an asset's latest version in one environment.
 
-    Each environment has its own name for the asset. A version in a preview is also saved under a second name that all
-    previews share, which shows the version numbers that previews have already used.
+    Production uses one key, the asset's name. A preview uses two: a key of its own, and a key that all previews share.
+    The shared key shows which version numbers previews have already used.
     """
     return (
         (asset,)

@@ -1,8 +1,9 @@
-"""Reads a store's records by period, kind, or subject for audit reports, whether or not its node is running.
+"""Reads a store's records for audit reports, whether or not the store's node is running.
 
-This module accesses the store from outside the node process. Each record was verified when it was stored, so signatures
-are not checked again. A row whose header or body has been modified since then is treated as missing. No read is left
-open, so the node's writes and housekeeping never have to wait.
+Records can be selected by period, by kind, or by the ID that they are about (their subject). This module accesses the
+store from outside the node process. Each record was verified when it was stored, so signatures are not checked again. A
+row whose header or body has been modified since then is treated as missing. No read transaction is left open, so the
+node's writes and housekeeping never have to wait.
 """
 
 from __future__ import annotations
@@ -163,7 +164,7 @@ class HistoryReader:
         return record
 
     def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
-        """Return the records whose header lists the given subject."""
+        """Return the records that are about the ID `subject`, according to their header's `subject` field."""
         tables = ("subjects", "unfiled")[: 1 + self.has_index_mismatch]
         records = (
             e
@@ -231,7 +232,10 @@ class HistoryReader:
         return dict(self._execute(statement, (self.coalition,)))
 
     def count_withheld_rows(self, version: StoredRecord) -> int:
-        """Return how many rows obligations removed from a version, according to the counts still in the store."""
+        """Return the number of rows that the permit's obligations filtered out of a version.
+
+        The total includes only the row counts that the node's store still retains.
+        """
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
         return int(self._execute(statement, (body.intent, body.asset, body.partition)).fetchone()[0])

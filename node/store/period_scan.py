@@ -52,8 +52,8 @@ _LOGGED_KINDS: Final = frozenset(list_kinds_with_trait("logged"))
 class PeriodScan(StoreScan):
     """A scan that uses the store's indexes to read only the records needed for one period's audit report.
 
-    Tampering with an index can't hide a record unnoticed. The record still has an entry in the node's Merkle log, so
-    the report flags the discrepancy.
+    Someone could edit an index to hide a record from this scan. The record would still have an entry in the node's
+    append-only log, so the report would flag the discrepancy.
     """
 
     _SOURCE = "chosen CROSS JOIN records USING (row)"
@@ -132,7 +132,11 @@ class PeriodScan(StoreScan):
         return super().iter_leaves(first, end, header_range, progress)
 
     def compute_subtree_root(self, leaf_index: int, count: int) -> bytes:
-        """Return the Merkle root of a complete subtree, from the node's cache if possible or else from its leaves."""
+        """Return the Merkle root of the `count` log entries that start at `leaf_index`.
+
+        The entries must form a complete subtree. The root comes from the node's cache if possible, and is computed
+        otherwise.
+        """
         position = leaf_index + self._first
         if count <= UNCACHED_LEAVES_MAX:
             leaves = self._execute(LEAVES, {"first": position, "end": position + count})

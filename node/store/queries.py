@@ -98,10 +98,11 @@ class Store(Database):
 
         A record that is already stored is left unchanged, except that a missing body is filled in from the new copy.
 
-        Set `own` if this node wrote the records. Each record then gets the next index in one of the node's two
-        sequences for the coalition, `governance` or `execution`. Indexes start at 0 and have no gaps.
+        Set `own` if this node wrote the records. The store then numbers them, starting at 0 and without gaps. Each
+        coalition has two such sequences: `governance` for records that every member needs, and `execution` for records
+        about running steps.
 
-        A record is also appended to the node's Merkle log if `own` is set or if `is_logged` returns true for the
+        A record is also appended to the node's append-only log if `own` is set or if `is_logged` returns true for the
         record.
         """
         with self.open_batch(durable=durable):
@@ -284,10 +285,10 @@ class Store(Database):
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
-        """Read one page of a coalition's governance records in order of arrival, starting after the position `after`.
+        """Read one page of the records that every member of a coalition needs, such as credentials.
 
-        The page has at most `records_max` records and `bytes_max` encoded bytes, but it always includes at least one
-        record if any is available.
+        The records are in order of arrival, starting after the position `after`. The page has at most `records_max`
+        records and `bytes_max` encoded bytes, but it always includes at least one record if any is available.
         """
         values = {"coalition": coalition, "after": after, "limit": records_max}
         ((end,),) = self._fetch_rows(sql_statements.LAST_ARRIVAL, coalition=coalition)
@@ -301,9 +302,10 @@ class Store(Database):
         return page
 
     def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
-        """Return the ID, header, and encoded signatures of a coalition's first `count` governance records, unverified.
+        """Return the ID, header, and signatures of a coalition's first `count` governance records.
 
-        The records are in order of arrival, and the signatures are in the format of `encode_signatures`.
+        Governance records are those that every member needs, such as credentials. They are returned in order of
+        arrival, and are not verified. The signatures are in the format of `encode_signatures`.
         """
         rows = self._fetch_rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
@@ -311,7 +313,11 @@ class Store(Database):
     def list_own_record_ids(
         self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[bytes]:
-        """List the IDs of the records that this node wrote to the given log, starting at the index `first`."""
+        """List the IDs of the records that this node wrote, starting at the sequence number `first`.
+
+        The node numbers its `governance` records and its `execution` records separately, and `log` selects one of the
+        two.
+        """
         rows = self._fetch_rows(
             sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit
         )
@@ -352,11 +358,12 @@ class Store(Database):
     ) -> list[bytes]:
         """Return the IDs of all members' intents for an asset or a run, newest first.
 
-        Intents with the same timestamp are sorted by descending ID. If `by_arrival` is set, they are sorted by arrival
-        instead, latest first, and the `before` cursor can't be used for paging.
-
-        An intent that writes several partitions matches the `partition` filter if the value lies between the intent's
-        first and last partition key. A `limit` of -1 means no limit.
+        Args:
+            partition: a partition key to filter on. An intent that writes several partitions matches if the key lies
+                between the intent's first and last partition key.
+            limit: the maximum number of IDs, or -1 for no limit.
+            by_arrival: whether to break timestamp ties by arrival, latest first, instead of by descending ID. If this
+                is set, the `before` argument can't be used for paging.
         """
         equal, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
@@ -384,7 +391,10 @@ class Store(Database):
         )
 
     def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
-        """List all committed versions that have a data subject index, in insertion order after row `after`."""
+        """List the committed versions that have an index of the people that their rows are about.
+
+        The list is in insertion order, and starts after the row number `after`.
+        """
         return self._fetch_record_rows(
             sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
         )
@@ -396,9 +406,10 @@ class Store(Database):
         )
 
     def add_input(self, version: bytes, actuation: bytes) -> None:
-        """Index `version` as an input of a stored materialization record whose body doesn't list it.
+        """Add `version` to the indexed inputs of a stored materialization record.
 
-        `list_derived_versions(version)` then finds that record.
+        Use this for an input that the record itself doesn't list, so that `list_derived_versions(version)` still finds
+        the record.
         """
         with self.open_batch():
             self._execute(sql_statements.ADD_INPUT, version=version, id=actuation)
@@ -621,11 +632,10 @@ class Store(Database):
             self._execute(sql_statements.DELETE_RUN, run=run)
 
     def advance_head(self, head: Head) -> Head:
-        """Record `head` as a partition's latest version, if it is newer than the stored latest version.
+        """Save `head` as a partition's latest version, unless the stored version is at least as new.
 
         Return whichever version is the latest afterward. Versions are compared by their version number (`generation`).
-        If the numbers are equal, the stored version is retained, and the caller has seen two materialization records
-        with the same number.
+        If two different versions have the same number, the stored one is retained.
         """
         with self.open_batch():
             self._execute(sql_statements.ADVANCE_HEAD, **get_column_values(head))
@@ -664,10 +674,12 @@ class Store(Database):
         return [Head(*row) for row in rows]
 
     def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
-        """Save withheld data, replacing any row with the same intent, asset, partition, obligation, and column.
+        """Save entries that describe the data that obligations removed from steps' outputs.
+
+        An entry replaces any earlier entry for the same intent, asset, partition, obligation, and column.
 
         Raises:
-            LocalProtocolError: if a row has more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes.
+            LocalProtocolError: if an entry has more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes.
         """
         with self.open_batch():
             for row in rows:
@@ -676,12 +688,19 @@ class Store(Database):
     def list_withheld(
         self, asset: str | None = None, *, skip: int, limit: int
     ) -> list[tuple[int, WithheldRow]]:
-        """List the rows of withheld data, each paired with the time its intent was last updated, newest first."""
+        """List the entries that describe the data that obligations removed from steps' outputs, newest first.
+
+        Each entry is paired with the time at which the step's intent was last updated.
+        """
         rows = self._fetch_matching_rows(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
         return [(row[0], decode_withheld_row(row[1:])) for row in rows]
 
     def erase_withheld_values(self, before: int) -> None:
-        """Erase the withheld values of intents last updated before the time `before`, but keep the row counts."""
+        """Erase this node's old copies of the values that obligations removed from steps' outputs.
+
+        A step's values are erased if its intent was last updated before the time `before`. The counts of removed rows
+        are retained.
+        """
         with self.open_batch():
             erased = self._execute(
                 sql_statements.ERASE_WITHHELD_VALUES, before=before, none=pack([])
@@ -720,7 +739,7 @@ class Store(Database):
 def find_subject_records_per_member(
     store: Store, subject: bytes, members: Iterable[str], kind: str | None = None
 ) -> list[SignedRecord]:
-    """Return the execution records (those about running steps) whose header lists the ID `subject`.
+    """Return the records about the ID `subject` that concern running steps, such as votes and permits.
 
     If the query reaches its row limit, it is repeated separately for each member. This prevents a member that writes
     many such records from crowding out the records of other members.

@@ -82,7 +82,7 @@ class StorePruner:
         return decode_record_row(rows[0]) if rows else None
 
     def find_records_about_version(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
-        """Return one member's records of the given kind that have `version` as a subject."""
+        """Return one member's records of the given kind that are about the asset version `version`."""
         equal = {"kind": kind, "member": member}
         # In SQLite, a negative limit means no limit.
         values = {**equal, "subject": version, "after": b"", "limit": -1}

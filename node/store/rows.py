@@ -51,13 +51,15 @@ _WITHHELD_COLUMNS: Final = ("intent", "asset", "partition", "obligation", "colum
 
 @dataclass(frozen=True, slots=True)
 class FeedPage:
-    """One page of the feed, which is the sequence of governance records that peers read from this node.
+    """One page of the records that peers download from this node, such as credentials and revocations.
+
+    The full sequence of these records is called the feed.
 
     Attributes:
         records: the records, in the order in which they arrived at this node.
         next: the position after which the next page starts.
-        end: the last position in the feed. If a reader's cursor is beyond it, the store has since lost its newest
-            records, and the reader must restart from 0.
+        end: the last position in the feed. If a peer has already read past this position, this store has lost its
+            newest records, and the peer must restart from 0.
     """
 
     records: tuple[SignedRecord, ...]
@@ -218,14 +220,17 @@ def get_coalition_id(record: SignedRecord) -> bytes:
 def get_record_log(record: SignedRecord) -> Log:
     """Return the name of the log that a record belongs in, which is `governance` or `execution`.
 
-    The governance log contains the records that every member needs. A record that counts against another record, such
-    as a revocation, always goes there.
+    The governance log contains the records that every member needs. A record that objects to another record, such as a
+    revocation, always goes in the governance log.
     """
     return record.kind.select_log(record.header.outcome)
 
 
 def is_logged(record: SignedRecord, node_keys: Collection[bytes]) -> bool:
-    """Check whether a record becomes a leaf of the node's Merkle log, regardless of how it reached the store."""
+    """Check whether a record must be added to the node's append-only log, however it reached the store.
+
+    That is the case if one of `node_keys` signed the record, or if records of its kind are always logged.
+    """
     return record.header.key in node_keys or "logged" in record.kind.traits
 
 
@@ -249,10 +254,10 @@ def compute_slot_subject(coalition: bytes, member: str, asset: str, partition: s
 
 
 def compute_launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
-    """Compute the index key for finding the runs that used a launch ticket, through each run's first intent.
+    """Compute the index key for finding the runs that used a launch ticket.
 
-    The key goes in the same index as the IDs from the `subject` field of record headers. It is longer than those IDs,
-    so it can't collide with them.
+    Each such run's first intent is stored under this key. The key shares an index with the IDs from the `subject` field
+    of record headers, but can't collide with those IDs because it is longer.
     """
     return b"launch" + sha256(pack([coalition, member, ticket]))
 

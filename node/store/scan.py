@@ -64,18 +64,17 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 class StoreScan:
     """A point-in-time view of a node's append-only logs, for an audit report on one period.
 
-    A *leaf* is an entry in a log. A *leaf index* (the `place` column) numbers the leaves of all logs consecutively,
-    starting at 0.
+    The entries (leaves) of all logs are numbered consecutively from 0. An entry's number is its *leaf index*.
 
     Attributes:
-        logs: the number of leaves in each log, keyed by log name, oldest log first. It is empty if only older Comity
+        logs: the number of entries in each log, keyed by log name, oldest log first. It is empty if only older Comity
             releases have used the store.
         checkpoints: for each log, the checkpoints that show when the period's records were logged.
         cosignatures: for each log, each witness's key and the latest checkpoint that the witness cosigned.
         is_rolled_back: whether the node has detected that its disk was reverted to an earlier state.
-        period_leaf_bounds: the first and last leaf index whose record has a timestamp in the period.
-        own_index_range: the range of sequence numbers that the scan covers among the node's own records about running
-            steps.
+        period_leaf_bounds: the lowest and highest leaf index among the records from the period.
+        own_index_range: the node also numbers the records that it writes about running steps. This is the range of
+            those numbers that the scan covers.
     """
 
     _SOURCE = "records"
@@ -113,7 +112,11 @@ class StoreScan:
         return [self._execute(count, (end,)).fetchone()[0] for end in (*log_starts, INT_MAX)]
 
     def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
-        """Return the signed checkpoint notes that the report needs, given `(note, time, witness count)` tuples."""
+        """Choose the log checkpoints to include in the audit report, and return their signed text.
+
+        Each checkpoint is given as a `(signed text, time, witness count)` tuple. This implementation includes all of
+        them, but a subclass may select fewer.
+        """
         return [note for note, _, _ in checkpoints]
 
     def iter_checked_records(
@@ -124,9 +127,9 @@ class StoreScan:
         Each result is a tuple of:
 
         - the record's ID,
-        - its header,
-        - the index of its first entry in the node's log, or `None` if it isn't logged, and
-        - whether the store has numbered it as a record that this node wrote.
+        - the record's header,
+        - the index of the record's first entry in the node's log, or `None` if the record isn't logged, and
+        - whether the store lists the record as written by this node.
 
         Args:
             add_finding: a callback that receives a message for each difference between a row and its signed header.
@@ -177,9 +180,9 @@ class StoreScan:
         return ", ".join(name for name, a, b in zip(_COLUMNS, signed, columns, strict=True) if a != b)
 
     def add_report_candidate(self, record: bytes, at: int) -> None:
-        """Register a record that may produce rows in the audit report.
+        """Register a record that may need to appear in the audit report.
 
-        The first timestamp that is registered for a record determines its position in the report.
+        The report is ordered by the timestamp `at`. If a record is registered twice, its first timestamp is used.
         """
         self._execute("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 

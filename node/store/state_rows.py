@@ -48,10 +48,11 @@ class VerifiedProgressRow(TableRow, frozen=True):
 
 
 class RecordLossRow(TableRow, frozen=True):
-    """The time from which the store may be missing the node's own records.
+    """A marker that the store may have lost records that this node wrote at or after the time `since`.
 
-    `incarnation` is the random ID that the store had when the row was written. The row is ignored once that ID changes.
-    See `node/core/lost_records.py`.
+    A store has a random ID, which changes after a crash of the machine or when the file is copied. `incarnation` is
+    that ID at the time the row was written, and the row is ignored once the ID changes. See
+    `node/core/lost_records.py`.
     """
 
     table = "losses"
@@ -209,7 +210,7 @@ class CheckpointRow(TableRow, frozen=True):
 class WitnessCosignatureRow(TableRow, frozen=True):
     """A witness's latest cosignature on one of this node's logs.
 
-    The cosignature is stored in its own signed `note`, and `key` is the witness's verifier key.
+    `note` is the signed checkpoint text that contains the cosignature. `key` is the public key that verifies it.
     """
 
     table = "witnessed"

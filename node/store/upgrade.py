@@ -140,7 +140,11 @@ def _walk_back_to_production(
 
 
 def _build_asset_index(connection: sqlite3.Connection, report_progress: Callable[[int], object]) -> None:
-    """Populate the tables of `node/store/asset_index.py`, and delete the `subjects` rows that they replace."""
+    """Build the tables that index records by asset and by input, when migrating an older store.
+
+    The tables are defined in `node/store/asset_index.py`. Older stores kept this information in the `subjects` table,
+    and those rows are deleted.
+    """
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     reported_at = time.monotonic()
     for coalition, *columns in connection.execute(_RECORDS_TO_INDEX):

@@ -1,8 +1,8 @@
-"""Adds logging and metrics to a core, which is the part of a node that serves one coalition.
+"""Adds logging and metrics to `CoalitionCore`, the part of a node that serves one coalition.
 
-The instrumentation covers decisions, votes, epochs, and the records that the core accepts or rejects. It doesn't change
-the core's behavior. The core's state machines are pure and do no logging, so this module observes their inputs and
-outputs instead. It runs on the same thread as they do, and between the same database commits.
+The instrumentation covers decisions, votes, epochs, and accepted or rejected records, and doesn't change any behavior.
+The protocol's state machines are pure and do no logging, so this module observes their inputs and outputs instead. The
+instrumentation runs on the state machines' thread, and between the same database commits.
 """
 
 from __future__ import annotations

@@ -254,10 +254,11 @@ def _format_as_text(fields: Mapping[str, Any]) -> str:
 
 
 def _render_within_size_limit(fields: EventDict, render: Callable[[Mapping[str, Any]], str]) -> str:
-    """Render a log event in at most `LINE_BYTES_MAX` bytes, listing any dropped or truncated fields in `left_out`.
+    """Render a log event as a line of at most `LINE_BYTES_MAX` bytes.
 
-    Large fields are dropped first, then the beginning of the traceback, and then the other fields, longest first. The
-    time, level, and event are always included, because they have already been truncated to a length that fits.
+    If the line is too long, content is removed in this order until it fits: large fields, the beginning of the
+    traceback, and then the other fields, longest first. The line's `left_out` field lists what was dropped or
+    truncated. The time, level, and event name are always included, because they were truncated earlier.
     """
     line = render(fields)
     if _count_bytes(line) <= LINE_BYTES_MAX:

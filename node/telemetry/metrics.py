@@ -1,9 +1,9 @@
-"""Registers each node's Prometheus metrics in its own registry, with histogram buckets and a cap on label values.
+"""Defines a node's Prometheus metrics and their histogram buckets, in a separate registry for each node.
 
 Metrics are either updated when an event happens, or read from the node at scrape time (see
-`node/telemetry/metrics_at_scrape.py`). Label values are protocol terms or the names of members and coalitions, so their
-number is bounded. Record IDs, paths, and free text are never used as labels. `node/telemetry/metrics_catalog.py`
-provides the meaning and labels of each metric.
+`node/telemetry/metrics_at_scrape.py`). Label values are protocol terms or the names of members and coalitions, and the
+number of distinct values is capped. Record IDs, paths, and free text are never used as labels.
+`node/telemetry/metrics_catalog.py` provides the meaning and labels of each metric.
 """
 
 from __future__ import annotations

@@ -47,7 +47,10 @@ _SUFFIXES: Final = ("", "-wal", "-shm")
 
 @dataclass(frozen=True, slots=True)
 class _CoalitionSnapshot:
-    """A snapshot of one coalition's state for metrics, taken on the worker thread, which alone may read that state."""
+    """A snapshot of one coalition's state, from which metrics are computed.
+
+    Only the node's worker thread may read a coalition's state, so the snapshot is taken on that thread.
+    """
 
     members: dict[str, int]
     read_at: dict[str, int]

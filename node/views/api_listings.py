@@ -117,7 +117,10 @@ def list_decisions(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def _matches_asset_filter(intent: SignedRecord, row_filter: ResolvedFilter) -> bool:
-    """Check whether an intent has an output that matches the asset filter, without verifying its signature."""
+    """Check whether any output of an intent matches a list's asset filter.
+
+    The intent's signature is not verified.
+    """
     if not row_filter.pattern:
         return True
     intent_record = try_decode_record(intent, Intent)
@@ -193,9 +196,9 @@ def list_waiting_requests(core: CoalitionCore, selection: ListFilter) -> ListPag
 
 
 def _iter_row_data_classes(core: CoalitionCore, row: Any) -> Iterator[str]:
-    """Yield the data classes of the assets in a waiting-list entry, according to the active policies.
+    """Yield the data classes of the assets in one row of `comity waiting`, according to the active policies.
 
-    This is used for entries that have no intent.
+    This is the fallback for a row that has no intent to take the classes from.
     """
     rules = (bundle.find_asset_rule(output["asset"]) for bundle in core.policies for output in row["assets"])
     return (rule.data_class for rule in rules if rule is not None)
@@ -328,7 +331,10 @@ def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:
 def _paginate_if_requested(
     rows: list[Any], sort_key: Callable[[Any], tuple[int, str]], member_field: str, row_filter: ResolvedFilter
 ) -> ListPage:
-    """Return all rows in their existing order or, if the filter has a time range or limit, one page, newest first."""
+    """Paginate `rows` if the request's filter has a time range or a limit, and otherwise return all of them.
+
+    A page is sorted newest first. An unpaginated list keeps its existing order.
+    """
     if not (row_filter.wanted.since or row_filter.wanted.before or row_filter.wanted.limit):
         return ListPage(rows)
     return paginate_rows(rows, sort_key, lambda row: str(row[member_field]), row_filter)

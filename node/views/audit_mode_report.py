@@ -109,7 +109,11 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
 def _iter_classification_gaps(
     core: CoalitionCore, assets: Iterable[str], latest_reasons: LatestReasons
 ) -> Iterator[ClassificationGap]:
-    """Yield the gaps in classification: columns that have no class, and assets where classes stop propagating."""
+    """Yield warnings about columns that may be missing a class, for the audit mode report.
+
+    There are two cases: an unclassified column that probably needs a class, and an ungoverned asset that derives from
+    classified columns, so that their classes don't reach downstream tables.
+    """
     governance = core.record_set.get_governance()
     if governance is None:
         return
@@ -171,7 +175,7 @@ def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow])
 
 
 def _is_ungoverned(core: CoalitionCore, asset: str, latest_reasons: LatestReasons) -> bool:
-    """Check whether both an asset and all inputs of its latest run are outside every policy."""
+    """Check that no policy covers an asset, and that none covers any input of the asset's latest run."""
     governance = core.record_set.get_governance()
     is_governed = governance is not None and governance.is_governed(asset)
     return not is_governed and all(observation.outcome == UNGOVERNED for observation in latest_reasons[asset])
@@ -308,13 +312,13 @@ def _suggest_enforcement(
 def _find_first_asset_to_enforce(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """Find the asset to switch from audit mode to enforcement first, so that `asset` can follow.
+    """Find the upstream asset that must leave audit mode first, before `asset` can be enforced.
 
     Return the furthest upstream asset that is still in audit mode, with an explanation. If all inputs are already
     enforced, the result is `asset` itself.
 
-    A step is enforced as a whole, so all of the step's inputs count as upstream. This applies even to an asset that
-    isn't derived from any of them, such as a dbt seed.
+    A step is enforced as a whole, so every input of the step counts as upstream of every output. This is true even for
+    an output that reads nothing, such as a dbt seed.
     """
     audit_scope, visited, explanation = core.read_audit_mode(), {asset}, ""
     while upstream := [

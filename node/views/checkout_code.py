@@ -198,10 +198,13 @@ def _check_review_against_requests(
     waiting: list[_PendingReview],
     same_code: list[tuple[CodeReviewState, CodedReason]],
 ) -> tuple[str, str]:
-    """Check whether a code review would unblock the pending requests that have the same code.
+    """Check whether a code review would unblock the pending intents that run the reviewed code.
 
-    `chain` is the reviewer's credential chain. Return two messages, either of which may be empty: why the review
-    wouldn't qualify, and a note about any preview that the reviewer's credential doesn't cover.
+    `chain` is the reviewer's credential, together with the credentials that it was delegated from. Return two messages,
+    either of which may be empty:
+
+    - the reason why the review wouldn't unblock the intents, and
+    - a warning that an intent is in a preview that the reviewer's credential doesn't cover.
     """
     problem = note = ""
     # A review that doesn't apply to a preview is still valid in the environments that its credential covers.

@@ -67,9 +67,9 @@ def find_column_origins(
 
 
 def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
-    """List the output columns that a step detected to be copies of other columns.
+    """List the output columns that a step found to be copies of other columns.
 
-    If the original column is in another coalition, the copy is listed only on the node that ran the step.
+    If the original column belongs to another coalition's data, only the node that ran the step can list the copy.
     """
     copies = load_intent_state(core, intent.id).column_copies or [
         ColumnCopy(group.asset, unescape_column_name(note.name), unescape_column_name(source), [])
@@ -84,9 +84,9 @@ def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> l
 
 
 def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) -> bool:
-    """Check whether every policy's entry for an asset explicitly lists the given column.
+    """Check whether all policies explicitly list `column` in their entries for `asset`.
 
-    Such a column inherits no classes from upstream columns.
+    A column that all policies list inherits no classes from upstream columns.
     """
     rules = (bundle.find_asset_rule(asset) for bundle in governance.policies)
     listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]

@@ -33,14 +33,16 @@ usually starts voting within a few seconds.
 
 
 class ConnectionView:
-    """This node's view of the connections between one coalition's members. It is used on the worker thread.
+    """This node's view of the connections between one coalition's members.
+
+    Use it only on the node's worker thread.
 
     Attributes:
         seen_members: the other members that have been connected at any time since this node started.
-        published: the members that have a network address. Loopback addresses are ignored unless all addresses in the
-            coalition are loopback addresses.
-        dialable: the members that are believed to accept direct connections. A member qualifies if its address hasn't
-            been seen to fail, or if this node reaches it directly in another way.
+        published: the members that have a network address. Loopback addresses count only if no member has any other
+            address.
+        dialable: the members that are believed to accept direct connections. These are the members whose address hasn't
+            been seen to fail, plus those that this node reaches directly in another way.
         without_relay_support: the members that run a Comity version without relay support.
     """
 
@@ -198,8 +200,9 @@ class ConnectionView:
     def _find_members_still_starting(self) -> tuple[int, list[str]]:
         """Find the members that declined to vote because their nodes were still starting.
 
-        Only the latest vote request that is on hold for lack of a quorum is examined. A member is included only if it
-        connected well before that request and hasn't voted since. Return the request's time and the members.
+        This looks at one vote request: the newest one that is waiting for a quorum. A member is included only if it
+        connected well before that request and hasn't voted since. Return the time of the request and the list of
+        members.
         """
         held = (tracked for tracked in self._core.requester.list_active_intents() if tracked.status == "held")
         newest = max(held, key=lambda tracked: tracked.requested_at, default=None)

@@ -102,9 +102,9 @@ class VotingRound:
 
     Attributes:
         decision: the ID of the permit or refusal that the votes support. It is `None` if there is no decision, or if
-            the user asked to trace a single vote.
-        groups: the vote IDs, grouped so that the votes in each group have the same evaluation trace. Two votes share a
-            trace if they answer the same request and counted the same objections, such as revocations.
+            the user asked about a single vote.
+        groups: the vote IDs, grouped so that each group has to be reevaluated only once. Two votes are in the same
+            group if they answer the same request and took the same objections (such as revocations) into account.
         missing_votes: the IDs of the votes that the decision lists but this node doesn't have.
     """
 
@@ -189,7 +189,11 @@ def find_missing_vote_dependencies(core: CoalitionCore, vote: VoteRecord) -> tup
 
 
 def build_evaluation_trace(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteTrace:
-    """Reevaluate one group of votes from a `VotingRound`, and return the trace with a comparison for each vote."""
+    """Recompute a group of equivalent votes, and return a trace of each stage of the evaluation.
+
+    `votes` is one entry of `VotingRound.groups`. The trace also says whether each signed vote matches the recomputed
+    vote.
+    """
     signed = core.record_set.get_all(votes, Vote)
     first = signed[0]
     trace: VoteTrace = {
@@ -248,7 +252,10 @@ def _build_vote_comparison(vote: VoteRecord, differing_fields: tuple[str, ...] |
 
 
 def rebuild_evaluation_context(core: CoalitionCore, vote: VoteRecord) -> EvaluationContext | None:
-    """Reconstruct the context that a vote evaluated, under the epoch that was active at the time."""
+    """Reconstruct the records and policies that a vote was computed from, so that it can be recomputed.
+
+    The policies come from the epoch that was active at the time of the vote.
+    """
     epoch = core.record_set.epochs.get(vote.body.epoch)
     governance = core.record_set.compile_governance(epoch) if epoch is not None else None
     vote_request = core.record_set.get(vote.body.ask, VoteRequest)
@@ -466,11 +473,14 @@ def _describe_partition_group(
     group_trace: GroupTrace,
     trace_without_adverse: GroupTrace | None,
 ) -> EvaluatedAsset:
-    """Build the part of an evaluation trace that describes one group of an asset's partitions.
+    """Describe how a voter evaluated one output of an intent, for `comity decision show --trace`.
 
-    If revocations or other objections affected the evaluation, `trace_without_adverse` is the trace of an evaluation
-    that ignores them. The intent's weight (a score that policies can set a minimum for) is then reported from that
-    trace.
+    The output is a group of one asset's partitions.
+
+    Args:
+        trace_without_adverse: the trace of a second evaluation that ignores revocations and other objections, or `None`
+            if no objection affected the result. If it is given, it supplies the reported weight, which is a score for
+            how well the intent is supported.
     """
     compared: OutcomeWithoutAdverse = {}
     if trace_without_adverse is not None:
@@ -562,7 +572,10 @@ def _list_applied_transitions(
 def _describe_input(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], actuation_id: bytes
 ) -> EvaluatedInput:
-    """Describe one input version with its governance state, or with the reason why its lineage is invalid."""
+    """Describe one input version for an evaluation trace, including its owners, classes, and restrictions.
+
+    If the version's lineage is invalid, give the reason instead.
+    """
     source = verify_input(
         actuation_id, PermitCheckCache(valid_records), context.governance.epochs, context.governance.edition
     )

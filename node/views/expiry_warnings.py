@@ -140,8 +140,8 @@ def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
 
     These are:
 
-    - the requester's credential chain,
-    - the supporting records that the vote request lists,
+    - the requester's credential, and the credentials that it was delegated from,
+    - the supporting records, such as approvals, that the vote request lists,
     - the members' node certificates, and
     - the release approvals and pooled query offers that allow the step's outputs to be exported.
     """

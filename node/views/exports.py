@@ -78,10 +78,10 @@ def list_exports(core: CoalitionCore) -> ExportsResponse:
 
 
 def _is_export_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
-    """Check whether an export appears to have been deleted from the user's project, or renamed.
+    """Check whether an exported asset appears to have been deleted or renamed in the user's project.
 
-    The node can't see the project, so it has to infer this from the policy. It does so only if the policy would now
-    refuse to store the export's table.
+    The node can't see the project, so it infers this from the policy. An export counts as deleted or renamed only if
+    the policy would now refuse to store the export's table.
     """
     if list_sharing_coalitions(core, export.asset):
         return False
@@ -98,8 +98,10 @@ def _iter_unclassified_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each unclassified asset that has personal columns, together with those columns.
 
-    `input_assets` lists the assets that steps are known to have read. An asset in this list is skipped if the node has
-    no information about its readers, for example because it was reported by Comity 0.5.0 or earlier.
+    An asset counts as unclassified if it is internal only by default, and no downstream step is known to read it.
+
+    Comity 0.5.0 and earlier didn't report whether an asset has readers. If that information is missing, the asset is
+    skipped if it appears in `input_assets`, the set of assets that steps have used as inputs.
     """
     if not has_closed_policy(core):
         return
@@ -159,9 +161,10 @@ def _determine_export_kind(
 
 
 def _is_responsible_coalition(core: CoalitionCore, governance: Governance, asset: str) -> bool:
-    """Check whether this coalition is responsible for an asset.
+    """Check whether an asset should be listed under this coalition, rather than another of the node's.
 
-    An asset that has no policy entry belongs to the organization's single-member coalition, or to its only coalition.
+    A coalition lists the assets that its policies cover. It also lists uncovered assets if it has only one member, or
+    if it is the node's only coalition.
     """
     return (
         core.is_sole_member or len(core.coalitions.list_active_cores()) == 1 or governance.is_governed(asset)
@@ -255,8 +258,8 @@ def _iter_unread_personal_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each governed asset in `assets` that has personal columns, together with those columns.
 
-    `assets` should contain the assets that no step reads. They may be undeclared exports, because someone outside
-    Comity may be using them.
+    The caller passes the assets that no step reads. Such an asset may be an undeclared export, because someone may be
+    using it outside Comity.
     """
     for asset in assets:
         if not governance.is_governed(asset):

@@ -54,10 +54,10 @@ def format_assets(ids: Iterable[str]) -> str:
 
 
 def format_subject(spiffe: str) -> str:
-    """Format a SPIFFE ID as `NAME at DOMAIN`.
+    """Format the SPIFFE ID of a person or agent as `NAME at DOMAIN`.
 
-    A code review can specify any string as an author, so a string that is not a SPIFFE ID is marked as a name in its
-    entirety.
+    The argument may also be an arbitrary string, because a code review can list anything as an author. In that case,
+    the whole string is formatted as the name.
     """
     match = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
     return f"{mark_name(match[2])} at {match[1]}" if match else mark_name(spiffe)

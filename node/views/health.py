@@ -80,7 +80,7 @@ def build_status_with_health(
 def list_health_problems(
     core: CoalitionCore, connected: frozenset[str], connections: Mapping[str, PeerConnection]
 ) -> list[HealthProblem]:
-    """List the node's health problems in one coalition. A coalition that the organization has left has none."""
+    """List the node's health problems in one coalition, or nothing if the organization has left the coalition."""
     return build_status_with_health(core, connected, (), connections).get("problems", [])
 
 
@@ -109,9 +109,10 @@ def _iter_expiry_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
 
 
 def _iter_partner_certificate_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
-    """Yield a problem for each partner's node certificate that expires soon.
+    """Yield a health problem for each partner whose node certificate expires soon.
 
-    A certificate that has already expired is reported as a problem with that member instead.
+    Certificates that have already expired are skipped, because the status reports them among that partner's own
+    problems.
     """
     now = core.clock.now()
     for member, nodes in get_node_certificates_by_member(core.record_set, now).items():

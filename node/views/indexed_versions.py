@@ -1,8 +1,7 @@
 """Lists the organization's asset versions that contain decisions about people, for `comity why --subject`.
 
-Each such version should have a data subject index, which lists the people concerned. The versions are found through
-their signed records instead of through the indexes, so that a lost index is noticed. These functions run on the worker
-thread.
+Each such version should have an index that lists the people concerned. This module searches the signed records rather
+than those indexes, so that it can notice when an index has been lost. These functions run on the node's worker thread.
 """
 
 from __future__ import annotations

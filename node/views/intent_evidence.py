@@ -23,9 +23,10 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 
 def list_appraisal_checks(appraisal: EvidenceResult) -> list[dict[str, Any]]:
-    """List the checks that were applied to a step's evidence, and mark the check that determined its trust tier.
+    """List the checks that were applied to a step's evidence, and mark the one that limited its trust tier.
 
-    That is the first check whose tier equals the final tier. No check is marked if the tier is 3, the maximum.
+    Each check allows a certain tier. The marked check is the first one whose tier equals the step's final tier. No
+    check is marked if the final tier is 3, the maximum.
     """
     limiting = next((line for line in appraisal.lines if line.tier == appraisal.tier < TIER_MAX), None)
     return [{**asdict(line), "deciding": line is limiting} for line in appraisal.lines]

@@ -181,9 +181,9 @@ def _summarize_voting(
 
 
 def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> None:
-    """Explain in `details` why an otherwise valid approval doesn't help the intent.
+    """Add a message to each approval in `details` that is valid but comes from the wrong authority class.
 
-    Each approval that comes from the wrong authority class gets a message that says which class is required.
+    `details` describes an intent for display. The message says which class the intent requires.
     """
     required_classes = (
         get_required_approval_classes(details["needs"]) if details["open"] else frozenset[str]()

@@ -68,8 +68,10 @@ class InvalidatedVersion:
 def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersion]:
     """List the organization's own versions that are invalidated or tainted.
 
-    Versions that were rolled back or quarantined come first, followed by those that are tainted or out of date, each
-    newest first.
+    The list has two parts, each sorted newest first:
+
+    1. Versions that the organization itself rolled back or quarantined.
+    2. Versions that were reported as tainted or out of date.
     """
     record_set, member = core.record_set, core.identity.member
     retractions = [
@@ -110,10 +112,10 @@ def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersio
 
 
 def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
-    """Select the most recent reports that versions are invalid or out of date.
+    """Select the most recent of the records that report versions as invalid or out of date.
 
-    If there are too many reports, those about pooled query results are left out. A single withdrawal of consent makes
-    every query result out of date, and the resulting reports must not crowd out the report about the underlying table.
+    If there are too many reports, those about pooled query results are left out. One withdrawal of consent makes every
+    such result out of date, and the many reports that follow must not crowd out the report about the queried table.
     """
     if len(reports) > REPORTS_EXAMINED_MAX:
         assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{SITE_RESPONSES}", core.coalition)
@@ -125,12 +127,13 @@ def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) ->
 def _is_latest_version(
     core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes
 ) -> bool:
-    """Check whether a version is the latest of its partition.
+    """Check whether `version` is the latest version of its partition.
 
-    `record` supplies the asset and partition, and can be any materialization record with the same body as the version.
+    `record` is used only to identify the partition. It can be the version's materialization record, or another record
+    with the same body.
 
-    A version from a dry run, a sample, or an isolated run is also compared with the latest production version. Steps in
-    those modes read the production version if it is newer.
+    A version from a dry run, a sample, or an isolated run must also be newer than the latest production version,
+    because steps in those modes read whichever is newer.
     """
     body, realm = record.body, record.header.realm
     if is_pooled_query_pattern(body.asset):
@@ -200,7 +203,10 @@ def _find_replacement_version(core: CoalitionCore, version: VersionRecord) -> Fa
 
 
 def _is_directly_invalidated(core: CoalitionCore, version: bytes) -> bool:
-    """Check whether a version itself has been invalidated, in which case it can't replace another version."""
+    """Check whether a version itself has been invalidated.
+
+    Such a version can't be suggested as the one to use in place of another invalidated version.
+    """
     if not core.record_set.list_adverse_records({version}):
         return False
     versions = core.record_set.get_all([version], MaterializationRecord)

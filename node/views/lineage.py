@@ -160,10 +160,11 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
 def _find_cross_coalition_sources(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[bytes, dict[bytes, CoalitionCore]]:
-    """Find the original records of the inputs that a version took from other coalitions.
+    """Find the original materialization records of the inputs that a version read from other coalitions.
 
-    The version must be one of this organization's. Its intent refers to each such input by an opaque ID, which is the
-    key of the result. Each value maps the IDs of the original records to the `CoalitionCore` that stores them.
+    The version must be one of this organization's. Its intent refers to each such input only by an opaque ID. The
+    result has the form `{opaque ID: {record ID: core}}`, where `core` is the `CoalitionCore` of the coalition that
+    stores the record.
     """
     by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
     for origin, slot in iter_cross_coalition_inputs(core, version):
@@ -186,7 +187,7 @@ def _build_row_with_coalition(
 
 
 def build_version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
-    """Describe one version for a lineage listing, with its governance state, permit, and any reasons not to use it."""
+    """Describe one version for a lineage listing: its owners, classes, permit, and any reasons not to use it."""
     record_set = core.record_set
     body, state = version.body, version.header.governance
     permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)

@@ -151,9 +151,10 @@ def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem
 def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProblem:
     """Report a problem if a member has several nodes that can vote (docs/spec/decision.md section 5.5).
 
-    The suggested fix is to keep one node and revoke the others. The node to keep is the one that votes for the member
-    on configuration changes, or else the one that was certified first. Nodes are counted by name, so a node that gets a
-    new key or is restored still counts as the same node.
+    The suggested fix is to keep one node and revoke the others. If one of the nodes casts the member's votes on
+    configuration changes, that node is kept. Otherwise, the node that was certified first is kept.
+
+    Nodes are counted by name, so a node that gets a new key or is restored still counts as the same node.
     """
     record_set = core.record_set
     in_force = [r for r in list_valid_certificates(record_set, core.clock.now()) if r.member == member]
@@ -267,10 +268,10 @@ def _find_connection_problem(member: str, faults: Mapping[str, PeerFault]) -> Me
 
 
 def summarize_misbehavior_proofs(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
-    """Summarize the valid proofs of misbehavior against each member.
+    """Summarize, for each member, the valid proofs that it has signed contradictory statements.
 
-    Each summary has the number of proofs and the first `PROOFS_SHOWN_MAX` of them, starting with proofs of conflicting
-    logs.
+    Each summary has the total number of proofs, and lists up to `PROOFS_SHOWN_MAX` of them. Proofs that the member
+    signed two conflicting histories of its log come first.
     """
     accused, log_proofs = core.record_set.accusations.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
     for proof, conflict in list_log_fork_proofs(core):

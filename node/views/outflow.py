@@ -60,9 +60,10 @@ class EgressTracker:
     def find_egress_since(
         self, core: CoalitionCore, since: int
     ) -> Generator[None, None, dict[EgressPath, int]]:
-        """Return the latest time that data left by each egress path, for the paths used at or after `since`.
+        """Return when data last left the organization by each route, such as an export or a copy to a partner.
 
-        This is a generator that yields between batches of records, so that other work can run.
+        Only routes that were used at or after the time `since` are included. This is a generator that yields between
+        batches of records, so that other work can run.
         """
         # A step can start days after it was requested.
         requested_since = since - VOTE_REQUEST_AGE_S_MAX
@@ -97,9 +98,10 @@ class EgressTracker:
     def _collect_candidates(
         self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
     ) -> Iterator[None]:
-        """Add a record to the index, under each route by which it may show data leaving the organization.
+        """Index a record that may show that data left the organization, such as a copy sent to a partner.
 
-        `assets` is a cache that maps the IDs of the organization's own versions to their asset names.
+        The record is indexed under each route (`EgressPath`) that it may be evidence for. `assets` is a cache that maps
+        the IDs of the organization's own versions to their asset names.
         """
         is_own, paths = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
@@ -143,9 +145,10 @@ def _get_exported_asset(row: RecordRow) -> str:
 
 
 def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
-    """Build the egress path for a copy sent to a partner.
+    """Build the `EgressPath` that represents sending a copy of `asset` to the partner `to`.
 
-    All pooled query results for one table share a single path, under the table's name.
+    Responses to pooled queries are listed under the queried table's name, so all responses for one table count as one
+    route.
     """
     return (
         EgressPath(AssetName.from_id(asset).parts[1], "answer", to)
@@ -155,10 +158,11 @@ def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
 
 
 def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
-    """Yield the routes by which one of the organization's intents sends data out, each with its output asset.
+    """Yield the ways in which one of the organization's own intents sends data out of the organization.
 
-    The routes are an agent's query, and a side effect outside the pipeline, such as sending a message. A transfer to
-    another coalition is not included, because partners receive only signed records until the data itself is copied.
+    There are two ways: an agent's query, and a side effect outside the pipeline, such as sending a message. Each is
+    paired with the intent's output asset. A transfer to another coalition doesn't count, because partners receive only
+    signed records until the data itself is copied.
     """
     for group in intent.classes:
         if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:

@@ -75,11 +75,11 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -
 
 @dataclass(frozen=True, slots=True)
 class PageCursor:
-    """The position at which a page starts in a newest-first list, with optional overrides for each member.
+    """The position at which a page starts in a newest-first list of several members' entries.
 
-    The first page gives each member an equal share, so it may reach further into the past for one member than for
-    another. `members` stores where each such member's entries resume, so that the following pages contain each
-    remaining entry exactly once.
+    The first page gives each member an equal number of entries, so it may go further back in time for some members.
+    `members` stores a separate starting position for each of those members, so that later pages neither repeat nor skip
+    an entry.
     """
 
     place: SortKey
@@ -167,7 +167,7 @@ class ResolvedFilter:
         return not self.pattern or any(matches_pattern(self.pattern, asset) for asset in assets)
 
     def matches_patterns(self, patterns: Iterable[str]) -> bool:
-        """Check whether any of an entry's asset patterns contains, or is contained in, the filter's asset pattern."""
+        """Check whether any of `patterns` matches a subset or a superset of the assets that this filter selects."""
         return not self.pattern or any(
             is_pattern_within(self.pattern, other) or is_pattern_within(other, self.pattern)
             for other in patterns

@@ -108,13 +108,13 @@ def copy_core_with_draft(core: CoalitionCore, draft: DraftPolicies) -> Coalition
 
 
 def replay_decisions(core: CoalitionCore, request: DecisionTrialRequest) -> DecisionTrialResponse:
-    """Reevaluate a page of past decisions under a draft, and report those that would have been different.
+    """Reevaluate a page of past decisions under draft policies, and report those that would have changed.
 
     Each decision is evaluated with the records that its votes depended on, under the epoch that was active at the time.
 
     Raises:
-        `RequestRefusedError`: if the draft is malformed, the node hasn't received the active governance, or the page
-            cursor is invalid.
+        `RequestRefusedError`: if the draft is malformed, the node hasn't received the active taxonomy and policies, or
+            the page cursor is invalid.
     """
     draft_core = copy_core_with_draft(core, request.draft)
     decisions, next_cursor = _read_decision_page(core, request)
@@ -228,11 +228,11 @@ def _replay_decision(
 
 
 def _adapt_context_to_governance(context: EvaluationContext, governance: Governance) -> EvaluationContext:
-    """Adapt a past step's evaluation context to different policies, as if the step had run under them.
+    """Change the inputs of a past evaluation so that the step appears to have run under different policies.
 
-    Besides replacing the policies, this updates the intent's column lists, because those can come from a policy. The
-    node uses the policy's columns for an asset whose definition declares none. An intent doesn't record where its
-    columns came from, so they are replaced if they match the columns in the old policy.
+    This replaces the policies with `governance`, and may also replace the intent's column lists. If an asset declares
+    no columns, the node fills them in from the policy, but the intent doesn't record that this happened. A list that
+    equals the old policy's list is therefore assumed to have come from that policy, and is replaced.
     """
 
     def adapt_group(group: PartitionGroup) -> PartitionGroup:
@@ -265,10 +265,10 @@ def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> Ve
 def _list_newly_withheld_columns(
     old_outcome: Outcome, old_group: PartitionGroup, new_outcome: Outcome, new_group: PartitionGroup
 ) -> list[str]:
-    """List the columns of an output that were allowed under one evaluation but are lost under another.
+    """List the columns of an output that an old evaluation allowed but a new evaluation doesn't.
 
-    A column is lost if `new_outcome` withholds it, or if the output's new column list (`new_group`) no longer includes
-    it. Columns that `old_outcome` already withheld are not listed.
+    A column is listed if `new_outcome` withholds it, or if it is missing from the output's new column list in
+    `new_group`. Columns that `old_outcome` already withheld are not listed.
     """
     unlisted = {name for name in old_group.columns if new_group.columns and name not in new_group.columns}
     withheld = (_find_withheld_columns(new_outcome, new_group) | unlisted) - _find_withheld_columns(
@@ -282,9 +282,9 @@ def _list_newly_withheld_columns(
 
 
 def _find_withheld_columns(outcome: Outcome, group: PartitionGroup) -> set[str]:
-    """Return the declared columns that an outcome withholds.
+    """Return the declared columns of an output that a decision's outcome withholds.
 
-    If the outcome allows nothing to be written, the columns are taken from its causes.
+    If the outcome allows nothing at all to be written, return only the columns that its causes mention.
     """
     outside = list_columns_outside_extent(outcome.extent, group.columns) if outcome.extent.items else []
     cause_columns = {
@@ -303,9 +303,9 @@ def _summarize_effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[
 
 
 def _list_added_reasons(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[CodedReason]:
-    """List the causes and obligations that `outcome` has and the outcome `other` lacks.
+    """List the causes and obligations that appear in `outcome` but not in a second outcome, `other`.
 
-    The messages are worded according to the policies in `core`, which may be the active ones or a draft.
+    Their messages come from the policies that `core` uses, which may be the active policies or a draft.
     """
     return [
         *select_causes_to_display(core, [cause for cause in outcome.causes if cause not in other.causes]),

@@ -91,9 +91,10 @@ def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int)
 
 
 def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
-    """Build a `comity waiting` row for work that is still pending even though its intent has been decided.
+    """Build a `comity waiting` row for work that is still pending after its intent was decided.
 
-    The row's `needs` field, which lists the unmet requirements, is left empty for the caller to fill in.
+    An example is a copy for a partner that awaits approval. The caller fills in the row's `needs` field, which lists
+    the unmet requirements.
     """
     row: dict[str, object] = {
         **build_intent_summary(core, intent),
@@ -144,8 +145,8 @@ def explain_blocked_copies(
 ) -> list[BridgeRefusal]:
     """Explain why partners can't currently receive a copy of a version.
 
-    The explanation covers each partner whose copy of this version is pending or was refused. If there is no such
-    partner, it covers the partners that are still awaiting approval to receive the asset at all.
+    The explanation normally covers the partners whose copy of this version is pending or was refused. If there are
+    none, it covers the partners that aren't yet approved to receive any version of the asset.
     """
     asset, intent_record = version.body.asset, core.record_set.get(version.body.intent, Intent)
     if version.member != core.identity.member or intent_record is None:
@@ -250,7 +251,7 @@ def _iter_approved_release_rows(
 
 
 def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
-    """Yield `comity release list` rows for the versions that must be approved one by one.
+    """Yield the `comity release list` rows for releases in which each version needs its own approval.
 
     Versions that were already copied to the partner are skipped. A fully approved version gets one row for each
     approval. Any other version gets one row that shows what is missing.
