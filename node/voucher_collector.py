@@ -1,10 +1,10 @@
 """The background task that collects and renews vouchers for inputs that come from other coalitions.
 
-A voucher is collected in the input's source coalition. The node must be a member of that coalition, and the receiving
-coalition must recognize it.
+The signatures for a voucher are collected from the members of the input's source coalition. This node must be a member
+of the source coalition, and the receiving coalition's policy must accept the source coalition's vouchers.
 
-Vouchers for waiting intents are collected immediately. In addition, all versions that have such inputs are checked
-every few minutes, and whenever a record arrives that may affect them.
+If an intent is waiting for a voucher, the voucher is collected immediately. For existing versions, the vouchers of
+their inputs are checked every few minutes, and whenever a relevant record arrives.
 
 Spec: docs/spec/recognition.md section 5.
 """
@@ -73,7 +73,7 @@ class _CrossCoalitionVersion:
 
 @dataclass
 class _VoucherCollector:
-    """Collects vouchers in the source coalition (`lower`) for the coalition that recognizes it (`upper`)."""
+    """A collector of vouchers for data that moves from one coalition (`lower`) to another (`upper`)."""
 
     upper: CoalitionService
     lower: CoalitionService
@@ -100,10 +100,10 @@ class _VoucherCollector:
         )
 
     async def run_due_rounds(self, *, is_requested: bool) -> None:
-        """Collect the vouchers that are due, both for waiting intents and for the periodic renewal.
+        """Collect the vouchers that waiting intents need, and renew existing vouchers if a renewal is due.
 
-        If `is_requested` is true, the vouchers for waiting intents are collected first, without waiting for the
-        periodic renewal.
+        `is_requested` means that an intent has just asked for vouchers. Those are then collected first, whether or not
+        a renewal is due.
         """
         if is_requested:
             await self._run_collection_round([])
@@ -138,9 +138,9 @@ class _VoucherCollector:
             await self._run_collection_round(crossings, self._pre_restore_vouchers)
 
     def _find_pre_restore_vouchers(self) -> frozenset[bytes]:
-        """Return the IDs of this organization's vouchers that were issued before the node was last restored.
+        """Return the IDs of the vouchers that this organization published before its last restore from a backup.
 
-        These vouchers may cover inputs that are missing from the backup, so the node can no longer check that they are
+        The backup may lack the inputs that these vouchers cover, so the node can no longer check that the vouchers are
         still valid.
         """
         core, restores = self.upper.core, self.upper.core.restore_state.read_restores()
@@ -239,8 +239,11 @@ class _VoucherCollector:
     ) -> list[PendingVoucher]:
         """Prepare one round of voucher collection, and return the vouchers that need to be collected.
 
-        This also records why any input can't get a voucher. It publishes the source coalition's new epochs in the
-        receiving coalition, and revokes the vouchers that are no longer valid.
+        This method also:
+
+        - records the reason for each input that can't get a voucher,
+        - publishes the source coalition's new epochs in the receiving coalition, and
+        - revokes the vouchers that are no longer valid.
         """
         core, carrier, now = self.upper.core, self._planner, self.upper.core.clock.now()
         for entry, check in checks.items():
@@ -253,10 +256,10 @@ class _VoucherCollector:
         return carrier.plan_vouchers(checks, now)
 
     async def _find_denied_entries(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
-        """Find the inputs from another coalition that this node's own access check refuses to vouch for.
+        """Find the cross-coalition inputs that this node itself isn't allowed to vouch for.
 
-        Return the digests that identify those inputs in a voucher. The caller skips them, to avoid asking members for
-        signatures that could not be used.
+        Each input is returned as the digest that would identify it in a voucher. The caller skips these inputs, to
+        avoid asking members for signatures that could not be used.
         """
 
         def find_denied_in_batch(batch: Sequence[VoucherCandidate]) -> list[bytes]:
@@ -271,9 +274,9 @@ class _VoucherCollector:
     def _check_voucher_access(
         self, crossings: Sequence[VoucherCandidate]
     ) -> AccessGrant[Literal["voucher"]] | None:
-        """Check that this node may vouch for the given inputs from another coalition, and return the access grant.
+        """Check that this node may vouch for the given cross-coalition inputs.
 
-        If access is denied, record the reason and return `None`.
+        Return an `AccessGrant` as proof that the check passed. If the check fails, record the reason and return `None`.
         """
         try:
             return authorize_access(build_voucher_access_request(self.lower.core, crossings))
@@ -315,7 +318,7 @@ class _VoucherCollector:
                     nursery.start_soon(lower.run_and_log_errors, member, partial(request_signature, member))
 
     def _publish_if_complete(self, collection: PendingVoucher) -> bool:
-        """Publish a voucher if it has enough signatures and still passes the access check.
+        """Publish a voucher if it has enough signatures and this node is still allowed to vouch for its inputs.
 
         Return whether the voucher was published.
         """
@@ -358,7 +361,10 @@ def _process_voucher_response(
 
 
 async def run_voucher_collectors(service: CoalitionService) -> None:
-    """Collect and renew vouchers for the cross-coalition inputs of `service`'s coalition until canceled."""
+    """Run until canceled, collecting and renewing vouchers for data that enters one coalition from others.
+
+    `service` is the service that runs the receiving coalition.
+    """
     core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
     requested, changed, checked_at = service.get_vouchers_needed_event(), None, 0.0
     while True:

@@ -56,7 +56,10 @@ def _format_day(seconds: int) -> str:
 def describe_changes_since_approval(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], inputs: Sequence[DataSummary]
 ) -> list[str]:
-    """Return lines that compare a request with the most recent approved request for its first output."""
+    """Return lines that tell an approver how an intent differs from the last approved intent for the same asset.
+
+    If the intent writes several assets, the first one is used to find the earlier intent.
+    """
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
     earlier = core.store.find_intent_ids(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_REQUESTS_MAX

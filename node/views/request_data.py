@@ -83,7 +83,7 @@ def summarize_output(
     permitted: PermittedGroup | None,
     inputs: Sequence[DataSummary],
 ) -> DataSummary:
-    """Summarize one output of a request for an approver.
+    """Summarize one output of an intent, for display to an approver.
 
     If the output declares no columns, the summary lists the input columns that the permit doesn't withhold, and warns
     that the output may have other columns too.
@@ -139,9 +139,10 @@ def list_withheld_output_columns(
 def summarize_inputs(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
 ) -> list[DataSummary]:
-    """Summarize the inputs of an intent for an approver.
+    """Summarize the inputs of an intent, for display to an approver.
 
-    On the writer's own node, the summary also includes the source data behind each cross-coalition input.
+    For an input from another coalition, only the writer's node has the original records. On that node, the summary
+    describes the original versions.
     """
     inputs = [
         _summarize_version(core, governance, core.record_set.get(i, MaterializationRecord))
@@ -176,9 +177,10 @@ def _summarize_version(
 
 
 def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator[str]:
-    """Yield lines that describe the data's owners, classes, and columns: per asset, or combined if there are many.
+    """Yield lines that describe the owners, classes, and columns of the given data, for an approver.
 
-    `unknown` is the line to use for versions whose columns are unknown.
+    Each asset is described separately, unless there are too many, in which case they are combined. `unknown` is the
+    line to show for versions whose columns are unknown.
     """
     by_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
     for batch in batches:

@@ -232,9 +232,9 @@ def _list_outputs_with_permits(
 
 
 def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedGroup | None]:
-    """Map each output asset of an intent to what the coalition permits, or would permit, for that asset.
+    """Map each output asset of an intent to what one coalition permits, or would permit, for that asset.
 
-    This is used when a step is voted on in several coalitions, to look up the results in the other coalitions.
+    When several coalitions vote on the same step, the approver's summary calls this for each of the other coalitions.
     """
     intent, governance = core.record_set.get(intent_id, Intent), core.record_set.get_governance()
     outputs = (
@@ -246,10 +246,10 @@ def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, Pe
 
 
 def _add_policy_data_classes(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
-    """Return a copy of an output's governance state (its owners and classes) with the policies' data classes.
+    """Return a copy of `state` with the data classes that the coalition's policies assign to `asset`.
 
-    The copy has the data classes that the coalition's policies assign to `asset`. If the policies assign none, the data
-    classes are unchanged.
+    `state` describes an output's owners and classes. If the policies assign no data class, the copy keeps the existing
+    ones.
     """
     classes = {rule.data_class for bundle in governance.policies if (rule := bundle.find_asset_rule(asset))}
     return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))

@@ -1,7 +1,7 @@
-"""Describes a result that awaits approval, for `comity release show` and the web UI.
+"""Describes an asset version that needs approval before partners get it, for `comity release show` and the web UI.
 
-The description covers the result's content, its recipients, and who may preview it and approve or decline it. The
-functions run on the node's worker thread.
+The description covers the version's content and its recipients. It also says who may preview the version, and who may
+approve or decline it. The functions run on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
 def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
-    """Return the details that an approver sees about a result, given a version ID or an asset name.
+    """Return what an approver sees about an asset version that is to be released to partners.
 
-    An asset name refers to the asset's latest version.
+    `name` is a version ID, or an asset name to select the asset's latest version.
 
     Raises:
         `RequestRefusedError`: if `resolve_record_id` or `list_version_copy_statuses` refuses the request.
@@ -140,8 +140,8 @@ def _describe_other_members(core: CoalitionCore, version: VersionRecord) -> str:
 def _get_display_state(core: CoalitionCore, result: CopyStatus) -> str:
     """Return the status to display for a version that is being released to a partner.
 
-    A version that is available for download internally has the status `copied`. It is displayed as `approved` until the
-    partner first fetches it.
+    The node's internal status is `copied` as soon as the partner can download the version. Until the partner actually
+    does so, the displayed status is `approved` instead.
     """
     if result.state != "copied":
         return result.state
@@ -211,10 +211,13 @@ def _describe_obligations(
 
 
 def get_result_for_web_ui(core: CoalitionCore, name: str, public_key: str) -> dict[str, Any]:
-    """Return a result's details, with the additional fields that the web UI needs.
+    """Return the web UI's details about an asset version that is to be released to partners.
 
-    These fields include the signed record, the approvals and declines for each recipient, and the credentials of
-    `public_key` that allow previewing the result.
+    This extends `get_result_details` with:
+
+    - the version's signed record,
+    - the approvals and declines for each recipient, and
+    - the user's credentials that allow previewing the version. `public_key` identifies the user.
     """
     details = get_result_details(core, name)
     version, governance = (

@@ -129,7 +129,11 @@ def get_share_state(
 
 
 def _check_recipient_software(core: CoalitionCore, member: str, share: Share) -> Iterator[str]:
-    """Yield warnings if a recipient's Comity version is unknown, can't fetch shares, or ignores their terms."""
+    """Yield warnings if a partner's version of Comity may be too old for a shared asset.
+
+    There is a warning if the version is unknown, can't download shared assets, or ignores settings such as the
+    recipient list.
+    """
     reported = [text for node, text in core.node_versions.items() if get_member_id(node) == member]
     oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
     if oldest is None:
@@ -203,9 +207,10 @@ def _list_recipient_blockers(
 
 
 def _predict_release_needs(core: CoalitionCore, asset: str, member: str) -> ReleaseNeeds:
-    """Predict what releasing an asset's first version to `member` will require.
+    """Predict the approvals and other requirements for releasing an asset to `member`, before any version exists.
 
-    The prediction uses the data classes of the asset's policy entries. The version's inputs may add more classes.
+    The prediction uses the data classes in the asset's policy entries. A real version may inherit more classes from its
+    inputs.
     """
     governance = require_governance(core)
     classes = sorted({rule.data_class for rule in governance.list_asset_rules(asset)})

@@ -184,7 +184,10 @@ def _iter_partner_copies(
 
 
 def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
-    """Return the names of the people whose approvals of a version are cited in the record of its copy."""
+    """Return the names of the people who approved sending a version to a partner.
+
+    `copy` is the record of that delivery. Only the approvals that it cites are considered.
+    """
     approval_ids = list_copy_approval_ids(copy)
     record = core.record_set.get(version, MaterializationRecord) if approval_ids else None
     records = list_records_across_coalitions(core, record) if record is not None else []
@@ -595,10 +598,10 @@ def _add_out_of_date_versions(
 def _add_version_if_out_of_date(
     rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
 ) -> None:
-    """Add a version to the per-asset totals in `rows` if a withdrawal of consent has made it out of date.
+    """Add a version to the per-asset totals in `rows` if a withdrawal of consent has made the version out of date.
 
-    The totals include who received or read the version, and whether it was deleted. That information is gathered from
-    all of this node's coalitions.
+    The totals count the out-of-date versions and how many of them were deleted, and list the members that received or
+    read them. This information is gathered from all of this node's coalitions.
     """
     if not is_version_out_of_date(core.record_set, version, core.clock.now()):
         return
@@ -708,9 +711,9 @@ def _iter_descendant_batches(
 def _iter_lineage_keys(
     core: CoalitionCore, version: bytes, asset: str
 ) -> Iterator[tuple[CoalitionCore, bytes, str]]:
-    """Yield the index keys for looking up what was derived from a version, in each of the node's coalitions.
+    """Yield the store lookups that find the versions derived from `version`, in all of the node's coalitions.
 
-    Each result is a tuple of the `CoalitionCore` to search, the index key, and the version's asset.
+    Each lookup is a tuple of the `CoalitionCore` whose store to search, the key to search its index for, and `asset`.
     """
     yield core, version, asset
     record = core.record_set.get(version, MaterializationRecord) if core.coalitions.has_multiple else None

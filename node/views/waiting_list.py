@@ -1,7 +1,8 @@
 """Implements `comity waiting`, which lists everything that is pending and how to unblock it.
 
-The list covers intents, runs that are paused in the queue, code reviews, and copies for partners. If several intents
-write the same partitions, each entry shows which of its inputs differ. The functions run on the node's worker thread.
+The list covers intents, runs that are paused in the orchestrator's queue, code reviews, and copies for partners. If
+several intents write the same partitions, the list shows how their inputs differ. The functions run on the node's
+worker thread.
 """
 
 from __future__ import annotations
@@ -241,10 +242,10 @@ def _build_need_row(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -
 
 
 def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
-    """Return the waiting-list rows, each annotated with the input versions that set it apart from similar rows.
+    """Annotate the rows of `comity waiting` to tell apart intents that write the same partitions, and return them.
 
-    Rows are similar if their intents write the same partitions. An input is listed if only some of the similar intents
-    read it.
+    Within each such set of intents, a row lists the input versions that its intent reads but that at least one of the
+    others doesn't.
     """
     reads: dict[str, frozenset[bytes]] = {}
     intents_by_outputs: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)

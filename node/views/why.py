@@ -266,9 +266,10 @@ def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal
 def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list[BridgeRefusal]:
     """Return the refusals that a pipeline integration, such as Dagster's, issued without asking for a vote.
 
-    The refusals concern the run or asset that `comity why` is explaining. For an asset, refusals are left out if they
-    are older than the asset's latest version or its latest intent. Anything that currently keeps partners from getting
-    a copy of the latest version is added.
+    Only refusals of the run or asset that `comity why` is explaining are returned. For an asset, two more rules apply:
+
+    - A refusal is left out if it is older than the asset's latest version or latest intent.
+    - If partners currently can't get a copy of the latest version, the reasons are added to the list.
     """
     if subject.kind == "asset":
         newest = (
@@ -308,8 +309,8 @@ def _list_later_problems(
 ) -> list[LaterProblem]:
     """Return the problems with a committed version that arose after it was written.
 
-    A problem is one of the following: the authority under which the version was written was revoked, an input was
-    invalidated, or a policy has become stricter.
+    There are three kinds: an authorization for the write (such as a credential) was revoked, an input was invalidated,
+    or a policy has become stricter.
     """
     if version is None or version.header.outcome != "promoted":
         return []
@@ -411,8 +412,8 @@ def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRe
 def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     """Resolve the argument of `comity why` as a run ID or ID prefix, and return the run with its intents.
 
-    An intent belongs to the run that its `RunReference` specifies. A run that requested the same work as another run
-    shares that run's intents, so those are returned.
+    The intents are those that specify this run's ID. If the run requested the same work as another run, it reuses the
+    other run's intents, and those are returned too.
     """
     held_entry = find_held_run(core, name)
     own_intents = {row.intent for row in core.store.list_intents(run=name)}
@@ -566,11 +567,11 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
 def _select_decision(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
-    """Choose which decision on an intent `comity why` should show.
+    """Choose which decision `comity why` should show for an intent that may have been decided several times.
 
-    An intent can be decided again after a version was written under it. The decision behind the record that the user
-    asked about, or behind the asset's latest version, is therefore preferred. If that doesn't apply to this intent, the
-    latest decision is returned.
+    If the user asked about a specific record, prefer the decision behind that record. If the user asked about an asset,
+    prefer the permit under which its latest version was written. If the preferred decision doesn't belong to this
+    intent, return the intent's latest decision.
     """
     record_ids = [head.actuation for head in (subject.last_written, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
@@ -587,10 +588,9 @@ def _select_decision(
 
 
 def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
-    """Return the outputs in a permit that belong to the column that `comity why` is explaining.
+    """Return the outputs of a permit that match the asset and partition of the column that the user asked about.
 
-    An output belongs to the column if it has the same asset and partition. The list is empty if the user didn't ask
-    about a column.
+    This is for `comity why ASSET.COLUMN`. The list is empty if the user didn't ask about a column.
     """
     return [
         output
@@ -601,9 +601,10 @@ def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) 
 
 
 def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
-    """Return the column classes that cause a permit to withhold the column that `comity why` is explaining.
+    """Return the classes because of which a permit withholds the column that `comity why` is explaining.
 
-    This is needed if the asset declares no columns, because the permit then can't withhold the column by name.
+    If an asset declares no columns, its permit withholds whole classes of columns instead of naming them. The
+    explanation then has to refer to those classes.
     """
     selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
     return sorted({name for output in selected for name in output.find_withholding_classes(column)})
@@ -780,9 +781,11 @@ def _collect_code_statements(
 def _compute_code_history(subject: WhySubject) -> list[tuple[str, int]]:
     """Summarize how the step's code has changed, for each intent that `comity why` shows.
 
-    Each result is a `(previous code digest, number of code versions)` pair. The previous digest is empty unless the
-    code changed just before that intent. A step can have several code versions because a run that is paused in the
-    queue is resubmitted with the new code after a deployment.
+    One step can have intents with different code, because a run that is paused in the queue is resubmitted after a
+    deployment. Each result is a pair:
+
+    - The code digest of the step's previous intent. It is empty if there is no previous intent or the code is the same.
+    - The number of distinct code versions among all of the step's intents.
     """
     steps: defaultdict[tuple[str, str, str], list[bytes]] = defaultdict(list)
     history: list[tuple[str, list[bytes]]] = []
@@ -841,9 +844,10 @@ def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecor
 
 
 def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
-    """Return the reasons why a staged result was not committed, as reported by the program that staged it.
+    """Return the reasons why a step's output was written to a staging location but never committed.
 
-    The list is empty if the record is not a staged result.
+    The reasons were reported by the program that staged the output. The list is empty if the record `staged` doesn't
+    have the status `staged`.
     """
     if staged.header.outcome != "staged":
         return []
@@ -870,11 +874,11 @@ def _is_refusal_about_asset(core: CoalitionCore, report: RefusalRequest, subject
 
 
 def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
-    """Choose the best description of why a version can't be copied to a partner.
+    """Choose between two descriptions of why a version can't be copied to a partner.
 
-    `current` is the node's explanation as of now, and `reported` contains what steps reported earlier. A step's report
-    is returned if it gives the same reasons, because it also has the time and the run. Otherwise, `current` is
-    returned.
+    `current` is the node's explanation as of now. `reported` contains the explanations that steps reported earlier,
+    which also say when and in which run the copy was refused. If one of those gives the same reasons as `current`,
+    return it for that extra detail. Otherwise, return `current`.
     """
     reasons = format_clause(current["message"]).partition(": ")[2]
     return next(
@@ -888,9 +892,11 @@ def _list_recent_refusals(
 ) -> list[BridgeRefusal]:
     """Return the most recent refusals that steps reported to the node after the time `since`.
 
-    Only refusals for which the predicate `concerns` is true are included. `since` is typically the time of an asset's
-    latest version. A refusal to copy a version to a partner usually follows within the same second, so such a refusal
-    is also included if it occurred exactly at `since`.
+    Only refusals for which the predicate `concerns` is true are included.
+
+    Refusals to copy a version to a partner are also included if they occurred exactly at `since`. This is because
+    `since` is typically the time at which the version was written, and such a refusal usually follows within the same
+    second.
     """
     refusals = [
         (at, report)

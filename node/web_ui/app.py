@@ -283,9 +283,9 @@ def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) ->
 
 
 async def _require_item_in_coalition(service: CoalitionService, name: str) -> None:
-    """Refuse with `coalition_other` if a record, asset, or run is known only to a different coalition.
+    """Reject a web UI request if the record, asset, or run that it asks for exists only in another coalition.
 
-    The refusal tells the browser which coalition to switch to.
+    The error has the code `coalition_other`, and tells the browser which coalition to switch to.
     """
     matching_cores = (
         await service.call(find_cores_with_subject, service.core, name) if service.other_services else []

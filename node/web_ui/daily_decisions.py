@@ -73,10 +73,11 @@ class DailyDecisionCounter:
             remaining -= read_count
 
     def build_chart_data(self, core: CoalitionCore) -> Json:
-        """Return the chart's data: one row of decision counts per day, and the time `parts_since`.
+        """Return the data for the web UI's chart of decisions, with one row of counts per day.
 
-        Restricted permits are counted only once they have been read, so their counts are complete only from
-        `parts_since` onward. It is 0 if the permits of all days have been read.
+        The number of restricted permits is known only for the days whose permits this counter has already read. The
+        result's `parts_since` field is the time from which those numbers are complete, or 0 if they are complete for
+        all days.
         """
         counts, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
         days = range(last - CHART_DAYS + 1, last + 1)

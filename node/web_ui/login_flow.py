@@ -1,8 +1,8 @@
 """Logs users in to the web UI with the organization's OpenID Connect provider, and rechecks their sessions.
 
 Login uses the authorization code flow with PKCE. The node stores nothing for a login that is still in progress, so
-anonymous clients can't fill up its memory. Instead, the browser tab keeps a ticket, and the state, nonce, and code
-verifier are derived from that ticket and a secret of this process.
+anonymous clients can't fill up its memory. Instead, the browser tab stores a value called the login ticket. The node
+derives the flow's `state`, nonce, and code verifier from that ticket and from a secret that only this process knows.
 """
 
 from __future__ import annotations

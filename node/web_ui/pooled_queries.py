@@ -74,7 +74,10 @@ def _is_operator(request: Request) -> bool:
 
 
 def _describe_result_version(core: CoalitionCore, version: str) -> dict[str, Any]:
-    """Return a pooled result's time, its contributing sites, and the reason if it can no longer be shown."""
+    """Describe a pooled query's result: when it was written, and which sites contributed to it.
+
+    If the result may no longer be displayed, the description also gives the reason.
+    """
     record = get_version_record(core, bytes.fromhex(version))
     return {
         "version": version,

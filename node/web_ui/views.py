@@ -53,14 +53,18 @@ _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", 
 
 
 def build_waiting_view(core: CoalitionCore, public_key: str) -> Json:
-    """Return everything that is waiting in any of the node's coalitions, with the meaning of each reason code.
+    """Return the web UI's list of everything that is waiting, in all of the node's coalitions.
 
-    For an intent that needs an approval, the row says whether the current user should act. That is the case if the
-    user's approval would help and the user hasn't declined. The row also says whether the user can sign a launch ticket
-    for the waiting run. The response's `count` field is the total number of waiting items.
+    The response includes the total number of waiting items (`count`) and the meaning of each reason code.
 
-    Two more lists cover only the coalition that is being displayed: the open proposals for a new epoch, and this
-    organization's invalid versions that no newer version has replaced.
+    If an intent needs an approval, its row says whether the current user should act. The user should act if their
+    approval would help and they haven't declined. The row also says whether the user can sign a launch ticket for the
+    waiting run.
+
+    The response has two more lists, which cover only the coalition that is being displayed:
+
+    - the open proposals for a new epoch, and
+    - this organization's invalid versions that no newer version has replaced.
 
     Args:
         public_key: The current user's public key, or an empty string if the browser has none.
@@ -252,7 +256,8 @@ def _get_member_and_time(core: CoalitionCore) -> dict[str, Any]:
 def describe_codes(value: Any) -> dict[str, Json]:
     """Return the documentation for each built-in reason code that appears in a web UI response.
 
-    A code can be used in several roles, such as a cause or an obligation, and has one entry for each role (`family`).
+    The same code can be used in several roles, for example as a cause and as an obligation. Each code is therefore
+    mapped to a list with one entry per role, and the entry's `family` field specifies the role.
     """
     codes = {code for code in _iter_codes(value) if code in load_catalog()}
     return {

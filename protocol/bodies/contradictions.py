@@ -44,7 +44,7 @@ def get_voting_round(record: AnyRecord) -> VotingRound | None:
     """Return the voting round that a vote or vote request belongs to, or `None` for any other record.
 
     A round is identified by the intent and the time of the vote request. In each round, a key may sign only one vote
-    request, and only one vote per coalition (`scope`).
+    request, and only one vote per coalition.
     """
     match record.body:
         case Vote() as vote:

@@ -1,8 +1,9 @@
-"""Identifies control changes, which are records of events that affect the auditing of a node.
+"""Identifies the records of events that affect the auditing of a node, which are called control changes.
 
-The events are starting a new log, losing records, changing audit mode, and pruning. Each is a record of kind
-`observation` that is stored only in the node's own log. The header's `subject` field contains a hash of the event type
-(`claim`), so a reader can recognize a control change from the header alone.
+There are four such events: the node starts a new log, loses records, changes audit mode, or prunes its store. Each
+event is saved as a signed statement (a record of kind `observation`), only in the node's own log. The `subject` field
+of the record's header contains a hash of the event's type, so a reader can recognize these records without decoding
+their bodies.
 
 Spec: docs/spec/logs.md section 5.
 """

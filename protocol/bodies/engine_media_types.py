@@ -94,10 +94,11 @@ def summarize_enforcement(
 def summarize_content_enforcement(
     content: Content, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
-    """Return a version's withheld columns and how its permit was enforced, using only its `content` field.
+    """Return a version's withheld columns and how its permit was enforced, based only on its content metadata.
 
-    This is less precise than `summarize_enforcement`, which reads the whole materialization record. Audit reports in
-    format version 5 or earlier use this variant.
+    `content` is the part of the materialization record that has the data's digest, columns, and media type.
+    `summarize_enforcement` is more precise, because it reads the whole record. This variant is used for audit reports
+    in format version 5 or earlier.
     """
     enforcement, dialect = (
         get_enforcement_mode(content.media_type),
@@ -121,9 +122,10 @@ def summarize_content_enforcement(
 
 
 def format_disallowed_columns(details: EnforcementDetails) -> str:
-    """Format a sentence listing the disallowed columns that a checked table didn't contain.
+    """Format a sentence that lists the disallowed columns that Comity confirmed to be absent from a table.
 
-    Return an empty string if there are no such columns.
+    This applies to a table that another program wrote and Comity only checked. Return an empty string if there are no
+    such columns.
     """
     names = ", ".join(details.get("columns_not_allowed", ()))
     return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."

@@ -75,7 +75,7 @@ class OutputPartition(CanonicalStruct, frozen=True):
 
 
 class ColumnAnnotation(CanonicalStruct, frozen=True):
-    """The requester's declaration of an output column's extra classes, and of the columns that it derives from.
+    """Extra information that an intent declares about one output column: its classes and its source columns.
 
     An annotation can add classes to the output column but can't remove any.
 
@@ -90,9 +90,9 @@ class ColumnAnnotation(CanonicalStruct, frozen=True):
 
 
 class VouchedState(CanonicalStruct, frozen=True):
-    """The owners, classes, and other facts about versions that come from a recognized coalition.
+    """The owners, classes, and restrictions of input versions from another coalition, as a voucher states them.
 
-    Owners and classes have the names that the source coalition uses.
+    Owners and classes are given under their names in that source coalition.
     """
 
     coalition: Digest
@@ -100,12 +100,14 @@ class VouchedState(CanonicalStruct, frozen=True):
 
 
 class Crossing(CanonicalStruct, frozen=True):
-    """An input that crosses from another of the writer's coalitions, so this coalition has no records of it.
+    """An input of an intent that comes from another coalition, to which the step's writer also belongs.
+
+    The coalition that votes on the intent has no records of this input.
 
     Attributes:
         origin: an opaque ID for the input versions. Only the writer can resolve it.
         state: the owners, classes, and restrictions of those versions, as claimed by the writer.
-        asset: the input asset's name. It is present only if the writer produces that asset and a policy of this
+        asset: the input asset's name. It is present only if the writer produces that asset and a policy of the voting
             coalition covers the name.
         marked: whether the versions are tainted, because something that they were derived from was invalidated.
         vouched: the owners, classes, and restrictions that the source coalition is expected to confirm in a voucher.
@@ -119,7 +121,7 @@ class Crossing(CanonicalStruct, frozen=True):
 
 
 class PartitionGroup(CanonicalStruct, frozen=True):
-    """A set of one asset's partitions in an intent that are alike, and so are evaluated together.
+    """One output of an intent: a set of partitions of one asset, which voters evaluate together.
 
     Attributes:
         columns: the declared output columns. Empty if the output is not a table.
@@ -127,8 +129,8 @@ class PartitionGroup(CanonicalStruct, frozen=True):
         reversible: whether the write can be undone.
         external_effect: whether the step also has an irreversible external effect, such as sending a message or a
             payment.
-        parents: the other outputs of the same step that this group is derived from. They are given as the indices of
-            earlier groups in the intent.
+        parents: the other outputs of the same step that this output is derived from. They are given as the indices of
+            earlier outputs in the intent.
         source: the digest of the code that produces the asset. Code reviews refer to this digest.
         listed: whether `columns` is an export's allowlist. If so, the output may have only those columns (compared
             case-insensitively), so an empty list allows no columns.
@@ -245,8 +247,8 @@ class Observation(CanonicalStruct, frozen=True):
 
     Attributes:
         shown: the digest of the text that an approver saw.
-        weight: how much the author suggests adding to an intent's weight, a score for how well the intent is supported.
-            The policy decides the actual amount.
+        weight: the author's suggested contribution to an intent's weight. The weight is a score for how much evidence
+            supports the intent, and the policy decides the actual contribution.
     """
 
     salt: Salt
@@ -328,9 +330,9 @@ class Challenge(CanonicalStruct, frozen=True):
 
     A challenge makes evidence count as fresh for one minute.
 
-    A challenge can be addressed to a specific TPM. In that case, `wrapped` contains an encrypted secret, and `nonce` is
-    the secret's digest. `tpm` identifies the TPM's endorsement key (by its certificate) and its attestation key. Only a
-    TPM that has both keys can decrypt the secret.
+    A challenge can be addressed to one specific TPM. The `tpm` field then identifies two of that TPM's keys: its
+    endorsement key (by its certificate) and its attestation key. `wrapped` contains a secret that only a TPM with both
+    keys can decrypt, and `nonce` is the secret's digest.
     """
 
     salt: Salt
@@ -351,10 +353,12 @@ class ScopeEpoch(CanonicalStruct, frozen=True):
 
 
 class VoteRequest(CanonicalStruct, frozen=True):
-    """A request that members vote on an intent. It fixes the time, epochs, and evidence that they must use.
+    """A request that members vote on an intent. It specifies the time, epochs, and evidence that they must use.
 
-    `relied` contains the sorted IDs of the supporting records, such as approvals, that voters should consider. If
-    `lineage` is true, voters also consider the lineage of all of the intent's inputs, whose records are not listed.
+    Attributes:
+        relied: the sorted IDs of the supporting records, such as approvals, that voters should consider.
+        lineage: whether voters must also consider the lineage records of the intent's inputs, which `relied` doesn't
+            list.
     """
 
     salt: Salt
@@ -476,10 +480,10 @@ class Refusal(CanonicalStruct, frozen=True):
 
 
 class Start(CanonicalStruct, frozen=True):
-    """A record that work has begun under a permit on one output, or on a range of its partitions.
+    """A record that a permitted step has begun to write one output, or a range of the output's partitions.
 
-    The record is fsynced before the work begins. If `last` is set, the record covers all of the intent's partitions
-    from `partition` through `last`, in code point order.
+    The record is fsynced before the work begins. It normally covers the single partition `partition`. If `last` is set,
+    it covers all of the intent's partitions from `partition` through `last`, with keys compared by code point.
     """
 
     salt: Salt
@@ -607,16 +611,18 @@ class Transition(CanonicalStruct, frozen=True):
 
 
 class ShareRelease(CanonicalStruct, frozen=True):
-    """A record that the writer's node handed out the decryption keys for some versions of one sealed asset.
+    """An audit record of who received the decryption keys for some versions of one sealed asset.
 
-    The record is fsynced before the keys are sent. `to` identifies who received them:
+    The writer's node fsyncs the record before it sends the keys. The recipient, `to`, depends on why the keys were
+    requested:
 
-    - For keys that were requested under a permit, it is the requester of the intent.
-    - If `role` is `look`, it is the person who views the data.
-    - If `role` is `check`, it is the node. `worker` then identifies the worker token that made the request, if any.
+    - To run a permitted step: the recipient is the intent's requester.
+    - To view the data (`role` is `look`): the recipient is the person who views it.
+    - To check the data (`role` is `check`): the recipient is the node. If a worker made the request, `worker`
+      identifies its token.
 
-    If `files` is true, the record is about a shared asset instead. The node sent the asset's files, not keys, to the
-    member that holds the permit.
+    The same record type also logs downloads of shared assets, with `files` set to true. In that case, the node sent the
+    asset's files, not keys, to the member that holds the permit.
     """
 
     salt: Salt

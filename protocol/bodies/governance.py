@@ -93,9 +93,9 @@ class Epoch(CanonicalStruct, frozen=True):
         certificate: how the members agreed on this epoch. `unanimous` means that every member of this epoch and of the
             previous epoch signed it. `ballot` means that a quorum of the previous epoch's members signed it, and that
             their nodes then chose it in a two-phase vote (a ballot).
-        taxonomy: the digest of the taxonomy record's body. The record's ID can't be used, because the record references
-            the first epoch, which would create a cycle.
-        policies: the digests of the policy records' bodies, which are used instead of record IDs for the same reason.
+        taxonomy: the digest of the taxonomy record's body. The taxonomy record references the coalition's first epoch,
+            so referring to it by its record ID would create a cycle.
+        policies: the digests of the policy records' bodies. Record IDs would create a cycle here too.
         quorum: if set, the number of required votes. It can only raise the default, which is floor(2n/3)+1 for n
             members.
         ballot_keys: the keys with which the members vote on the next epoch, in the order of `members`. If there are
@@ -182,16 +182,16 @@ _ColumnClasses: TypeAlias = Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_
 class Export(CanonicalStruct, frozen=True):
     """The columns that an exported asset may contain. All names are compared case-insensitively.
 
-    A column that has a class can be exported through one of four exceptions: `plain`, `personal`, `replaced`, or
-    `replaced_classes`.
+    Rules normally restrict the columns that have a class. Four fields list exceptions, that is, classified columns that
+    may be exported anyway: `plain`, `personal`, `replaced`, and `replaced_classes`.
 
     Attributes:
         any_column: whether the asset may contain any column, instead of only those in `columns`.
-        plain: columns that are exported without their classes.
-        personal: columns that are exported with the class `personal`.
+        plain: columns that lose their classes when they are exported.
+        personal: columns that are exported and still have the class `personal`.
         replaced: columns that are exported after a rule has replaced their values, for example by masking.
         replaced_classes: like `replaced`, but for all columns of the given classes.
-        lifts: the IDs of the restricting rules that don't apply to the columns in the four exceptions.
+        lifts: the IDs of the restricting rules that are waived for the columns in those four fields.
         withheld: columns that someone deliberately left off the allowlist. Voters never read this field.
     """
 
@@ -210,16 +210,14 @@ class AssetRule(CanonicalStruct, frozen=True):
 
     Only the first entry that matches an asset applies to it.
 
-    By default, a version whose content wasn't hashed can be read only by its writer. `unbound` and `bound` change this.
-
-    The evaluation rules are versioned in editions. `column_classes` requires the fourth edition or later, and `export`
-    requires the sixth or later.
+    Some fields need a recent edition (version) of Comity's evaluation rules. `column_classes` requires the fourth or
+    later, and `export` requires the sixth or later.
 
     Attributes:
         columns: the asset's known columns. If a step declares no columns, the node declares these in the intent.
         rows_by: the column that partitions the asset's rows.
-        unbound: whether everyone may read unhashed versions.
-        bound: whether nobody may read unhashed versions.
+        unbound: whether everyone may read a version whose content wasn't hashed. By default, only its writer may.
+        bound: whether nobody may read a version whose content wasn't hashed, not even its writer.
         column_classes: classes for columns that the asset may or may not have. Unlike `columns`, this isn't a full list
             of the asset's columns. A name that starts with `*` matches all names that end with the same words.
         export: the columns that may be exported.
@@ -265,8 +263,8 @@ class Release(CanonicalStruct, frozen=True):
         recipients: the members that may receive copies, or `*` for every member.
         approvals: the authority classes whose approval is required. Someone from each class must approve.
         each_version: whether each version must be approved separately.
-        critical: the fields that a node must support, or else it rejects the policy. It lists `each_version` if that is
-            set.
+        critical: the names of fields that a node must not ignore. A node that doesn't support one of them rejects the
+            policy. `each_version` is listed here whenever it is true.
     """
 
     data_class: ClassName
@@ -305,19 +303,22 @@ class Recognition(CanonicalStruct, frozen=True):
 class Policy(CanonicalStruct, frozen=True):
     """A policy record, containing Cedar rules and the asset classification that they refer to.
 
-    A node rejects a policy if it doesn't support a field that is listed in `critical`. The fields `sealed`,
-    `recognises`, `tables`, `closed`, and `column_classes` are listed there whenever they are not empty. `closed` is
-    also listed if any policy entry has an export allowlist.
+    `critical` lists the fields that a node must not ignore: a node that doesn't support one of them rejects the policy.
+    The fields `sealed`, `recognises`, `tables`, `closed`, and `column_classes` are listed whenever they are not empty.
+    `closed` is also listed if any policy entry has an export allowlist.
 
     Attributes:
-        observers: members whose reports of failed checks also count against other members' assets.
-        weight_min: the minimum weight of an intent. The weight is a score for how well the intent is supported.
-        observation_weight: the weight that each other member adds by reporting favorably on the intent or its inputs.
+        observers: members that may report a failed check on another member's asset, and have the report count against
+            that asset.
+        weight_min: the minimum weight that an intent needs. The weight is a score for how much evidence supports the
+            intent.
+        observation_weight: how much an intent's weight increases for each other member that reports favorably on the
+            intent or its inputs.
         sentences: explanations of the rules for the people whom they affect, keyed by the rule's `@id`.
         releases: who may receive copies of which data. If it is empty, the policy says nothing about copies.
         sealed: the data classes whose versions are encrypted.
         recognises: the coalitions whose vouchers are accepted.
-        tables: the table definitions for pooled queries.
+        tables: the definitions of the tables that sites may offer for pooled queries.
         closed: the data classes that are deny-by-default. Every entry with such a class has an export allowlist.
         column_classes: column classes that apply to every entry.
     """
@@ -524,10 +525,10 @@ class ReferenceValues(CanonicalStruct, frozen=True):
 
 
 class Proposal(CanonicalStruct, frozen=True):
-    """A leader's proposal in a vote on the epoch that will follow the epoch `previous`.
+    """An unused record type for proposing the epoch that will follow the epoch `previous`.
 
-    This record is unused: the current version of Comity never writes it. Instead, the member that leads the vote
-    proposes an epoch by casting the first `prepare` vote, and every member stores all `prepare` votes.
+    The current version of Comity never writes it. When members vote on the next epoch, the member that leads the vote
+    makes its proposal by casting the first `prepare` (first-phase) vote. Every member stores all `prepare` votes.
     """
 
     salt: Salt

@@ -55,9 +55,10 @@ Parameter: TypeAlias = Int | ShortText
 
 
 class ParameterizedCode(CanonicalStruct, frozen=True):
-    """A stable code with typed parameters, which is the base class of obligations and needs.
+    """The base class of `Obligation` and `Need`, each of which is a stable code with typed parameters.
 
-    The code's documentation page explains it to people, and the parameters are for programs.
+    A `Need` is a requirement that would unblock a deferred step. People look up a code's meaning in the documentation,
+    and programs read its parameters.
     """
 
     code: Code
@@ -177,7 +178,7 @@ def count_range_indices(ranges: Ranges) -> int:
 
 
 def build_full_extent(items: int, columns: int) -> Extent:
-    """Return the extent that selects all of the given number of partitions and declared columns."""
+    """Return an `Extent` that allows a whole output, given its number of partitions (`items`) and of columns."""
     return Extent(
         items=((0, items - 1),) if items else (),
         columns=((0, columns - 1),) if columns else (),
@@ -215,8 +216,8 @@ def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
       (`full`).
     - An outcome that allows nothing becomes *refuse*, and gets the cause `extent_empty`.
 
-    That cause is added even if the outcome was already *refuse*, so that the causes don't depend on the order in which
-    outcomes are combined.
+    `extent_empty` is added even if the outcome was already *refuse*. Otherwise, the list of causes would depend on the
+    order in which outcomes are combined.
     """
     mode = outcome.mode
     causes = outcome.causes

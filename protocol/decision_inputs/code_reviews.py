@@ -44,9 +44,9 @@ def hash_file_list(files: Mapping[str, bytes]) -> bytes:
 
 
 def compute_source_digest(lists: Iterable[bytes]) -> bytes:
-    """Compute the digest of an asset's source code from the digests of its file lists.
+    """Compute the digest of an asset's source code from the digests of one or more lists of its source files.
 
-    Several assets can share a file list, such as a dbt project's macros.
+    The files are split into lists so that several assets can share a list, such as the list of a dbt project's macros.
     """
     return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
 
@@ -77,9 +77,9 @@ def get_asset_pattern(statement: Observation) -> str:
 
 
 def list_matchable_names(asset: str) -> tuple[str, ...]:
-    """Return the names under which review statements and credentials can match an asset.
+    """Return the names to try when matching an asset against the pattern in a code review or a credential.
 
-    An extract matches under both its own name and the name of its source table.
+    Most assets have only their own name. An agent's extract also matches under the name of its source table.
     """
     return (asset, table) if (table := get_extract_source(asset)) else (asset,)
 

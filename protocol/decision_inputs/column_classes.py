@@ -61,8 +61,8 @@ class ClassifiedColumns(CanonicalStruct, frozen=True):
         origin: the asset whose policy entry or definition assigned the class. It is omitted if the header has no room
             for it.
         keys: short hashes of the column names, in ascending order.
-        listing: a single digest of those hashes, used if they don't fit in the header. The columns are then the ones
-            that a policy lists with this class for the asset `origin`.
+        listing: a single digest that replaces `keys` if the hashes don't fit in the header. To find the columns in that
+            case, look up which columns of the asset `origin` have this class in the policy.
         every: whether all columns have the class.
     """
 
@@ -149,10 +149,11 @@ def compute_matching_keys(name: str) -> frozenset[bytes]:
 
 
 def compute_exemption_key(asset: str, name: str) -> bytes:
-    """Return the short hash (key) that exempts one column of `asset` from a class.
+    """Return the short hash that marks one column of `asset` as exempt from a class.
 
-    A version's record lists the columns of each class as hashes. If that list contains this exemption hash, the column
-    doesn't have the class, even if another hash in the list matches the column.
+    For each class, a version's record lists hashes of the column names and wildcards that have the class. Adding the
+    exemption hash to that list removes the class from this one column, even if another hash in the list matches the
+    column.
     """
     return compute_column_key.__wrapped__(f"\1{asset}\0{name}")
 
@@ -196,9 +197,9 @@ def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[st
 
 
 def filter_listed_columns(names: Iterable[str], listed: Iterable[str]) -> list[str]:
-    """Return the column names that appear in `listed`, ignoring case.
+    """Return the column names in `names` that also appear in `listed`, ignoring case.
 
-    Both arguments use the table's spelling of the names, not the spelling in records.
+    Pass the names as they appear in the table, not in the escaped form that signed records use.
     """
     allowed = {fold_case(escape_column_name(name)) for name in listed}
     return [name for name in names if fold_case(escape_column_name(name)) in allowed]

@@ -84,10 +84,10 @@ class EditionLimits:
         columns: the number of columns in one table.
         column_chars: the number of code points in a column name.
         inputs: the number of versions that one asset is derived from.
-        ranges: the number of column ranges in one decision.
-        late_s: a grace period, in seconds, that starts when a new epoch is drafted. Members may keep working under the
-            old epoch while they wait for signatures. If a permit under the old epoch is issued after the grace period,
-            voters refuse its outputs as inputs.
+        ranges: the number of ranges of column indices that one decision may use to list the allowed columns.
+        late_s: for how many seconds members may keep using the old epoch after a new epoch is drafted, while the draft
+            is being signed. If the old epoch is used to issue a permit after that time, later steps may not read the
+            data that was written under the permit.
     """
 
     classes: int
@@ -141,12 +141,13 @@ class LimitViolation:
 
 
 def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
-    """Choose the evaluation engine for an epoch, and return it with the edition (rules version) it implements.
+    """Choose which evaluation engine this node votes with, and return its ID and edition.
 
-    The choice is the oldest engine that both the epoch accepts and this node supports. That keeps all members' results
-    identical while only some members have upgraded.
+    An engine implements one edition (version) of the rules for evaluating intents. `accepted` lists the engines that
+    the epoch allows, and `engines` contains those that this node supports. The oldest engine in both is chosen, so that
+    all members get identical results while only some of them have upgraded.
 
-    If this node supports none of the accepted engines, its newest engine is returned, and its votes will be ignored.
+    If no engine is in both, the node's newest engine is returned, and the node's votes will be ignored.
     """
     known = [engine for engine in accepted if engine in engines]
     chosen = min(known, key=engines.__getitem__) if known else max(engines, key=engines.__getitem__)

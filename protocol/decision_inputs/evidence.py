@@ -56,7 +56,11 @@ class HardwareEvidence(CanonicalStruct, frozen=True):
 def compute_evidence_binding(
     intent: bytes, node_key: bytes, context_key: bytes, context: CanonicalStruct, challenges: Sequence[bytes]
 ) -> bytes:
-    """Compute the digest that binds evidence to one intent, node, execution context, and set of challenges."""
+    """Compute the digest that prevents attestation evidence from being reused for anything else.
+
+    The digest covers the intent, the node's key, the key and measurements of the environment that runs the step, and
+    the members' challenges (nonces).
+    """
     fields = {
         "challenges": list(challenges),
         "context": sha256(encode(context)),
@@ -76,7 +80,7 @@ def compute_tpm_digest(certificate: bytes, key: bytes) -> bytes:
 def encode_output_statement(
     asset: str, partition: str, digest: bytes, size: int, bound_by: str | None
 ) -> bytes:
-    """Return the bytes that an attested execution context signs for an asset version that it produced."""
+    """Return the bytes that a step's hardware-attested environment signs to confirm that it produced a version."""
     fields = {
         "asset": asset,
         "bound_by": bound_by or "",

@@ -1,8 +1,8 @@
 """Defines the execution modes, their order by impact, and the environment that each mode writes to.
 
 From lowest to highest impact, the modes are `dry_run`, `sampled`, `isolated`, and `staged` (normal execution). The
-first three need no special enforcement. They write to environments other than production, and data from those
-environments never reaches production (docs/spec/lineage.md section 2).
+first three write to environments other than production. Data from those environments never reaches production, so these
+modes need no enforcement of their own (docs/spec/lineage.md section 2).
 
 Spec: docs/spec/governance.md section 4.
 """

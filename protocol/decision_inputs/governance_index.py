@@ -37,11 +37,13 @@ NODE_KEYS: Final = b"nodes"
 
 
 def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
-    """Return the `(member, key)` pairs under which a revocation or suspension is indexed by its signer.
+    """Return the `(member, key)` pairs under which to index a revocation or suspension, to find it by its signer.
 
-    - A record signed with an organization key is indexed under the constant `ORGANIZATION_KEYS`.
-    - A record signed with a node key is indexed under the key's ID and under the constant `NODE_KEYS`.
-    - Any other record is indexed under the key's ID.
+    The `key` part depends on what signed the record:
+
+    - For an organization key, it is the constant `ORGANIZATION_KEYS`.
+    - For a node key, there are two pairs: one with the key's ID, and one with the constant `NODE_KEYS`.
+    - For any other key, it is the key's ID.
     """
     if record.role == "organization":
         return ((record.member, ORGANIZATION_KEYS),)
@@ -57,10 +59,11 @@ def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
 
 
 def _select_round_robin(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
-    """Select at most `ADVERSE_PER_SUBJECT_MAX` of the objections that one member has signed against a record.
+    """Limit one member's objections to a record, such as disputes, to `ADVERSE_PER_SUBJECT_MAX`.
 
-    The objections are grouped by signing key. Keys are ranked, with the organization key first, then node keys, and
-    then people and agents. Keys of the same rank take turns, so none of them can crowd out another.
+    `by_key` groups the objections by the key that signed them. Those signed by the organization key are selected first,
+    then those by node keys, and then those by people and agents. Within each of these groups, the keys take turns, so
+    that no key can crowd out another.
     """
     turns = sorted((rank, turn, i) for (rank, _), ids in by_key.items() for turn, i in enumerate(ids))
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
@@ -205,9 +208,10 @@ class GovernanceIndex:
         return tuple(self._by_id[i] for i in sorted(ids))
 
     def find_conflicting_records(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Return the other records that have the same author, kind, name, and number as `record`.
+        """Return the other records whose headers have the same author, kind, name, and sequence number as `record`.
 
-        If there are any, all of the conflicting records are ignored.
+        An author may sign only one such record. If there are several, evaluation ignores all of them, including
+        `record`.
         """
         self._load(self.unread.find_ids_by_name(record.header))
         key = get_sequence_key(record)
@@ -215,7 +219,10 @@ class GovernanceIndex:
         return tuple(self._by_id[i] for i in sorted(ids - {record.id}))
 
     def find_successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Return the records that have the same organization, kind, and name as `record`, but a higher number."""
+        """Return the records that supersede `record`.
+
+        Their headers have the same organization, kind, and name as `record`, but a higher sequence number.
+        """
         header = record.header
         self._load(self.unread.find_ids_by_name(header))
         ids = self._by_name.get((header.kind, header.member, header.name), set())

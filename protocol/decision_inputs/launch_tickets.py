@@ -24,9 +24,9 @@ def get_ticket_id(record: AnyRecord) -> bytes | None:
 
 
 def is_second_run(first: AnyRecord, second: AnyRecord, ticket: AnyRecord) -> bool:
-    """Check whether two intents from one member use the same launch ticket for different runs.
+    """Check whether two intents from one member reuse a launch ticket for two different runs.
 
-    This applies only to a ticket that doesn't specify a run.
+    The result is always false if the ticket specifies the run that it is for.
     """
     return (
         isinstance(ticket.body, LaunchTicket)

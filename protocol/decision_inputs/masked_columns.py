@@ -79,8 +79,8 @@ class MaskedColumn:
 class UpstreamMasking:
     """The masking that was already applied to the inputs of one output.
 
-    `replaced` lists the masked input columns. Each column records which filter lists were applied before it was masked,
-    but only the lists that the current step also reads are included.
+    `replaced` lists the masked input columns. Each entry also says which filter lists had been applied to the column
+    before its values were masked. Filter lists that the current step doesn't read are left out.
     """
 
     replaced: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
@@ -111,14 +111,14 @@ def clear_applied_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColu
 def find_common_list_filters(
     tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]],
 ) -> set[str]:
-    """Return the filter lists that have already been applied throughout a set of extracts.
+    """Return the filter lists that have already been applied to all of an agent's extracts where they are relevant.
 
-    Anything derived from the extracts satisfies those lists too. A list filters on one column, and qualifies if it was
-    applied to every extract that has that column.
+    A filter list applies to one column. It is returned if every extract with that column has been filtered by the list.
+    Anything derived from the extracts then satisfies the list too.
 
     Args:
         tables: one pair for each extract. The first item is the extract's column names in lowercase. The second is the
-            filter lists that were applied to it, as `(list, column)` pairs.
+            filter lists that were applied to the extract, as `(list, column)` pairs.
     """
     return {
         list_filter
@@ -174,7 +174,10 @@ def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn)
 def _iter_unjoinable_pairs(
     replacements: Collection[MaskedColumn],
 ) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
-    """Yield each pair of pseudonymized columns that can't be joined, and whether the pair is expected to join."""
+    """Yield each pair of pseudonymized columns whose pseudonyms wouldn't match in a join.
+
+    Each result also has a flag that says whether the two columns were expected to use the same pseudonym key.
+    """
     inputs = _group_pseudonyms_by_input(sorted(set(clear_applied_lists(replacements))))
     for input_columns in inputs:
         # Compare the partitions of a single table with each other.
@@ -190,10 +193,10 @@ def _iter_unjoinable_pairs(
 
 
 def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> bool:
-    """Check whether two pseudonymized columns are expected to use the same key.
+    """Check whether two pseudonymized columns are expected to use the same pseudonym key.
 
-    They are if one member wrote both, or if both use a shared key for the same purpose. Two owners may otherwise each
-    use their own key, and their tables can still be pooled.
+    This is expected if one member wrote both columns, or if both use a shared key for the same purpose. In other cases,
+    different keys are normal: two owners can each use their own key and still pool their tables.
     """
     is_shared = first.kind == other.kind == SHARED and first.purpose == other.purpose
     return bool(first.column and other.column) and (first.writer == other.writer or is_shared)
@@ -208,9 +211,9 @@ def find_pseudonym_key_mismatch(
     keys may differ. Both are empty if the pseudonyms can be joined.
 
     Args:
-        is_step: whether a pipeline step is reading the tables. A step may read tables without joining them, so two
-            cases then produce only a warning. One is keys for different purposes. The other is an organization's own
-            key alongside a shared key.
+        is_step: whether a pipeline step is reading the tables. A step may read tables without joining them, so it gets
+            a warning instead of an error in two cases: the keys are for different purposes, or one key is an
+            organization's own and the other is shared.
     """
     warning = ""
     for first, other, should_join in _iter_unjoinable_pairs(replacements):

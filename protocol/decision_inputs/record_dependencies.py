@@ -86,10 +86,10 @@ def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[by
 
     Some dependencies are left out:
 
-    - For an intent, the inputs are left out, because they count as dependencies of the vote request.
-    - For a vote request, the lineage that it doesn't list explicitly is left out, and so are the credentials of the
-      intents that it depends on. `collect_with_dependencies` includes both.
-    - The epoch's taxonomy and policies are always left out, because every bundle depends on them.
+    - An intent's inputs, which count as dependencies of the vote request instead.
+    - For a vote request, any lineage records that it doesn't list explicitly, and the credentials behind the intents
+      that it depends on. `collect_with_dependencies` adds both of these.
+    - The epoch's taxonomy and policies, because every bundle depends on them anyway.
     """
     body = record.body
     dependency_ids: set[bytes] = set()
@@ -105,10 +105,10 @@ def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[by
 
 
 def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
-    """Return the IDs of the credentials that the intents among `records` were submitted under.
+    """Return the ID of the requester's credential for each intent in `records`.
 
-    When `records` is the lineage of a vote request's inputs, these are the credentials under which the inputs were
-    written, so the request depends on them too.
+    This is used on the lineage of a vote request's inputs. The inputs were written under these credentials, so the vote
+    request depends on the credentials too.
     """
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 

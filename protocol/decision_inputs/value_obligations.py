@@ -70,10 +70,10 @@ class ColumnObligation:
 
 
 def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
-    """Validate a masking or row filter obligation, and return the parameter that configures it.
+    """Validate a masking or row filter obligation, and return its option as a `(name, value)` pair.
 
-    Besides the parameters that select columns or set a grace period, an obligation has at most one such option. It is
-    returned as a `(name, value)` pair, such as `("first", 2)`. Both are empty if there is no option.
+    The option is the one parameter that configures the transformation, such as `("first", 2)`. Parameters that select
+    columns or set a grace period don't count as options. If the obligation has no option, the name and value are empty.
 
     Raises:
         `DecodeError`: if the parameters are not valid for this type of obligation (`code`).
@@ -176,9 +176,10 @@ def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = 
 
 
 def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
-    """Yield the parameters for obligations that list `columns` by name instead of targeting a class.
+    """Rewrite an obligation that targets a column class so that it lists the given `columns` by name instead.
 
-    The names are packed into as few obligations as the parameter size limit allows.
+    A parameter has a size limit, so the names may have to be split across several obligations. Yield the parameters of
+    each one, using as few obligations as possible.
     """
     others = {
         name: value for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
@@ -199,16 +200,17 @@ def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> I
 def build_column_obligations(
     obligations: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
-    """Convert obligations to per-column row filters, followed by one merged masking obligation for each column.
+    """Convert obligations to `ColumnObligation` objects, each of which applies to a single column.
 
-    Column names are compared case-insensitively.
+    The row filters come first in the result. The masking obligations follow, merged so that each column has at most
+    one. Column names are compared case-insensitively.
 
     Args:
         names: the columns to search when an obligation targets a class.
 
     Raises:
-        `DecodeError`: if an obligation has invalid parameters or targets a class whose columns are unknown, or if two
-            masking obligations are incompatible.
+        `DecodeError`: if an obligation has invalid parameters, if it targets a class whose columns are unknown, or if
+            two masking obligations are incompatible.
     """
     row_filters: dict[ColumnObligation, None] = {}
     replacements: dict[str, list[ColumnObligation]] = {}

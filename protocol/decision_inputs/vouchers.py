@@ -41,7 +41,10 @@ _PLACEHOLDER_OWNER: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invali
 
 
 class Destination(CanonicalStruct, frozen=True, order=True):
-    """The outputs in another coalition that data may flow into. An empty `purpose` matches every purpose."""
+    """A permitted destination for data: the assets that match a pattern in another coalition (`to`).
+
+    `purpose` limits what the data may be used for there. If it is empty, every purpose is allowed.
+    """
 
     to: Digest
     asset: AssetPattern
@@ -49,12 +52,12 @@ class Destination(CanonicalStruct, frozen=True, order=True):
 
 
 class VoucherCandidate(CanonicalStruct, frozen=True):
-    """An input from another coalition, as it is presented to that coalition's members to get a voucher.
+    """An input that needs a voucher, described for the members of the source coalition who are asked to sign.
 
     Attributes:
         versions: the IDs of the input versions in the source coalition.
         state: the owners, classes, and restrictions of those versions.
-        asset: the asset that will be derived from them in the receiving coalition.
+        asset: the asset that will be derived from those versions in the receiving coalition.
         purpose: the purpose for which that asset will be written.
     """
 
@@ -79,8 +82,9 @@ class VoucherStatement(CanonicalStruct, frozen=True):
         coalition, epoch: the source coalition, and the epoch under which its members sign.
         to: the receiving coalition.
         carrier: the member that may use the voucher in the receiving coalition.
-        entries: one digest for each input, which covers the input's versions and what is stated about them.
-        onward: additional transfers that the owners also consent to.
+        entries: one digest for each input. It is computed from the input's versions and the facts that are stated about
+            them.
+        onward: further transfers, from the receiving coalition to other coalitions, that the owners also consent to.
     """
 
     coalition: Digest

@@ -39,10 +39,13 @@ class FileRangeRequest(CanonicalStruct, frozen=True):
 
 
 class FileRangeHeader(CanonicalStruct, frozen=True):
-    """The header of a response to a file download. It has either an error or the full size of each included file.
+    """The header of a response to a download of shared files.
 
-    If the first file is too large for one response, the header is followed by `FILE_RANGE_BYTES` bytes of that file.
-    Otherwise, it is followed by the rest of the first file, and then the other included files in full.
+    The header contains either an error or the full size of each file in the response. The bytes that follow it depend
+    on how much of the first file remains after the requested offset:
+
+    - If too much remains for one response, the next `FILE_RANGE_BYTES` bytes of that file follow.
+    - Otherwise, the rest of the first file follows, and then the other listed files in full.
     """
 
     sizes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()

@@ -1,7 +1,7 @@
-"""Defines the request and response frames that nodes exchange, encoded as canonical MessagePack.
+"""Defines the request and response messages (frames) that nodes exchange, encoded as canonical MessagePack.
 
-A frame is only a hint or a request and is never evidence. Only the signed records inside it are trusted. Each request
-gets exactly one response, which may be a `problem` frame.
+Frames are not signed records, so they never count as evidence. A node trusts only the signed records inside a frame.
+Each request gets exactly one response, which may be an error (`ProblemFrame`).
 
 Spec: docs/spec/peer.md.
 """
@@ -89,13 +89,13 @@ class FetchFrame(CanonicalStruct, frozen=True, tag="fetch", tag_field="frame"):
 
 
 class HistoryCursor(CanonicalStruct, frozen=True):
-    """A cursor with which a node pages through its own organization's records on a peer, newest first.
+    """A paging cursor that a node uses to download its own organization's records from a peer, newest first.
 
     Attributes:
         since: the time of the oldest records that are wanted.
         at: the time of the last record received.
-        before: the ID of the last record received. If it is `None`, the next page starts with the records from before
-            the time `at`.
+        before: the ID of the last record received. If it is `None`, the next page starts with the newest record that is
+            older than `at`.
     """
 
     at: Natural
@@ -121,13 +121,13 @@ class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
 
 
 class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
-    """One page of a node's governance records, such as credentials, in the order in which they arrived.
+    """A response with one page of a node's governance records, such as credentials, in order of arrival.
 
     Attributes:
-        epochs: the epoch records on this page. Each is preceded by the `commit` votes that chose it. On the last page,
-            this field also contains the drafts of the next epoch.
-        incarnation: the random ID of the node's store. If the request specified a different ID, its position is no
-            longer valid, so the page starts at the first record.
+        epochs: the epoch records on this page. Each is preceded by the `commit` votes with which the members chose that
+            epoch. On the last page, this field also contains the drafts of the next epoch.
+        incarnation: the random ID of the responding node's store. A position in the list is valid only for one such ID.
+            If the request specified a different ID, the page starts over at the first record.
     """
 
     incarnation: Incarnation
@@ -138,7 +138,7 @@ class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
 
 
 class HeadFrame(CanonicalStruct, frozen=True, tag="head", tag_field="frame"):
-    """A request for an asset's latest committed materialization record, with the records that certify it."""
+    """A request for the materialization record of an asset's latest version, and the records needed to verify it."""
 
     asset: AssetId
     partition: ShortText = ""
@@ -153,9 +153,10 @@ class OfferFrame(CanonicalStruct, frozen=True, tag="offer", tag_field="frame"):
 
 
 class RecordsFrame(CanonicalStruct, frozen=True, tag="records", tag_field="frame"):
-    """The response to a `fetch`, `head`, `offer`, `ask_challenge`, or `ask_voucher` frame.
+    """A response that contains signed records.
 
-    The response to an `offer` contains no records.
+    It answers the request frames of the types `fetch`, `head`, `ask_challenge`, and `ask_voucher`. It also acknowledges
+    an `offer` frame (an unsolicited delivery of records), in which case it is empty.
     """
 
     records: _Records = ()
@@ -199,12 +200,12 @@ class ChallengeRequestFrame(CanonicalStruct, frozen=True, tag="ask_challenge", t
 class CosignFrame(CanonicalStruct, frozen=True, tag="cosign", tag_field="frame"):
     """A request that a witness cosign a checkpoint of the sender's log.
 
-    The witness also responds with the newest checkpoints that it has of the sender's logs.
+    The witness's response also includes the newest checkpoints that the witness has of the sender's logs.
 
     Attributes:
         request: the body of an `add-checkpoint` request in the C2SP tlog-witness protocol. Empty if the sender has no
             checkpoint.
-        old_root: the root hash that the log had at the earlier size that `request` specifies.
+        old_root: the log's root hash at its previous size. That size is given in `request`.
         seen: checkpoints of other nodes that the sender has cosigned, for the witness to compare with its own copies.
     """
 
@@ -225,7 +226,7 @@ class CosignatureFrame(CanonicalStruct, frozen=True, tag="cosigned", tag_field="
 
 
 class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="frame"):
-    """A request to a writer for the decryption keys of the sealed inputs of a permitted step.
+    """A request for the decryption keys of a permitted step's sealed inputs, sent to the inputs' writer.
 
     Attributes:
         recipient: the public key that the writer should encrypt (wrap) the decryption keys for.
@@ -233,8 +234,9 @@ class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="
         attested: at tier 2 and above, a signature over `recipient` from the attested environment in which the step
             runs.
         records: the permit and the records that it depends on.
-        same_bytes: whether to also send the keys of other versions with the same plaintext, because the stored file may
-            belong to one of them. Only a single version can be requested in this case.
+        same_bytes: whether to also send the keys of other versions that have the same plaintext. The file in storage
+            may have been encrypted for one of those versions instead of the requested one. If this is set, only one
+            version can be requested.
     """
 
     permit: Digest
@@ -253,10 +255,12 @@ class KeysFrame(CanonicalStruct, frozen=True, tag="keys", tag_field="frame"):
 
 
 class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_field="frame"):
-    """A request that a peer sign a voucher statement.
+    """A request that a peer sign a voucher for inputs that move to another coalition.
 
-    `crossings` describes the input behind each of the statement's entries, in the same order. `records` contains
-    records that the peer needs for its checks and may not have.
+    Attributes:
+        statement: the content to sign, which lists each input only by a digest.
+        crossings: the full description of each of those inputs, in the same order.
+        records: records that the peer needs for its checks and may not have.
     """
 
     statement: VoucherStatement
@@ -265,12 +269,12 @@ class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_f
 
 
 class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="frame"):
-    """A request for a site's response to the sender's pooled query.
+    """A request that a site respond to the sender's pooled query.
 
     Attributes:
         records: the query's signed record and the credentials that authorize it.
-        pooled: the ID of the response from this site that the sender has already merged into a result, if any.
-        again: whether the site should only resend a response that it sent before, and not compute a new response.
+        pooled: if the sender has already merged a response from this site into a result, the ID of that response.
+        again: whether the site should only resend an earlier response, instead of computing a new one.
     """
 
     question: Digest
@@ -280,9 +284,10 @@ class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="
 
 
 class SiteResponseFrame(CanonicalStruct, frozen=True, tag="answer", tag_field="frame"):
-    """A site's response to a pooled query with its records, or the query's status if there is no result.
+    """A site's reply to a pooled query.
 
-    `reason` never reveals any of the site's rules or values.
+    It contains the site's aggregates and the records needed to verify them. If the site has no aggregates to send, it
+    contains only the query's status and a `reason`, which never reveals any of the site's rules or values.
     """
 
     state: SiteResponseState

@@ -82,17 +82,17 @@ def compute_secret_id(secret: bytes) -> bytes:
 def derive_seal_salt(start: bytes, partition: str) -> bytes:
     """Derive the salt for a sealed version's encryption key.
 
-    The salt depends on the version's partition and on the ID of the record that marked the start of the step. A step
-    can't choose the salt, so it can't obtain the key of another version.
+    The salt is a hash of the version's partition and of `start`, the ID of the record that marked the start of the
+    step. If a step could choose the salt itself, it could obtain the key of another version.
     """
     return sha256(encode({"domain": "comity seal v1", "partition": partition, "start": start}))
 
 
 def compute_key_release_subject(asset: str) -> bytes:
-    """Compute the index key for the records that say who received an asset's decryption keys.
+    """Compute the lookup key under which to index the records of who received an asset's decryption keys.
 
-    These records get an index key of their own because they would crowd out approvals if they were indexed under the
-    asset's versions.
+    Approvals are indexed under the ID of the version that they are about. These records use a separate lookup key so
+    that they can't crowd the approvals out of query results.
     """
     return sha256(f"comity keys {asset}".encode())
 

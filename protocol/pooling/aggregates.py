@@ -92,9 +92,9 @@ class QueryPlan(PoolingStruct, frozen=True):
     Attributes:
         columns: every column that the plan or its `parts` use for grouping, filtering, or aggregating.
         where: a SQL filter.
-        parts: additional plans whose results are returned in the same response. They usually provide the totals for
-            computing percentages, and can't have parts of their own.
-        describes: whether the query is a Table 1, in which case `parts` provides the table's rows.
+        parts: subplans whose results are returned in the same response. They usually compute the totals that are needed
+            for percentages. A subplan can't have subplans of its own.
+        describes: whether the query is a Table 1, in which case the subplans compute the table's rows.
     """
 
     table: str
@@ -122,13 +122,14 @@ class Sum(PoolingStruct, frozen=True, tag="sum"):
 
 
 class Bins(PoolingStruct, frozen=True, tag="bins"):
-    """A site's histogram, in which adjacent bins may be merged into runs.
+    """A site's histogram, in which adjacent bins may be merged into one group, called a run.
 
-    Each run is a pair: the index of its last bin, and the count of its values. The runs are in ascending order and
-    cover all bins.
+    Each run is a pair: the index of its last bin, and the number of values in the run. The runs are in ascending order
+    and cover all bins.
 
-    The counts are rounded. The first and last runs give their counts as ranges that are wide enough to cover the
-    rounding of all the others. Only cumulative sums from either end are therefore reliable.
+    The counts are rounded, so the count of a single run isn't reliable. The first and last runs give their counts as
+    ranges that are wide enough to absorb the rounding errors of all other runs. A cumulative sum that starts at either
+    end of the histogram therefore has reliable bounds.
     """
 
     runs: tuple[tuple[int, Count], ...]
@@ -156,12 +157,12 @@ class AggregateRow(PoolingStruct, frozen=True, array_like=True):
 class SiteResponse(PoolingStruct, frozen=True):
     """Everything that a site returns for one pooled query.
 
-    The response has one row per group. A group that is missing from it has fewer people than the minimum group size
-    (`least_group`), and possibly none.
+    The response has one row per group. Groups that are smaller than the minimum group size (`least_group`) are left
+    out, so a missing group may be either small or empty.
 
     Attributes:
-        no_others: whether all missing groups are empty. A site may state this only if the table definition sets the
-            `zeros` option.
+        no_others: whether all missing groups are empty. A site may reveal this only if the policy's definition of the
+            table allows it, with the `zeros` option.
         parts: the rows for each additional grouping in the query plan.
         one_row_each: whether the site's table has one row per person, in which case a group with few people also has
             few rows.

@@ -98,9 +98,9 @@ class DisplayTable:
     notes: tuple[str, ...]
 
     def is_bins_row(self, row: tuple[DisplayCell, ...]) -> bool:
-        """Check whether `row` lists the histogram bins behind a median.
+        """Check whether `row` displays the histogram from which a median was estimated.
 
-        Only a Table 1 has such rows. Other tables show the bins in a column.
+        Only a Table 1 shows a histogram in a row of its own. Other tables show it in a column.
         """
         return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
@@ -399,9 +399,10 @@ def format_range(low: str | None, high: str | None, *, least: str | None = None)
 
 
 def format_coverage_suffix(cell: PooledCell, site_count: int) -> str:
-    """Return a suffix such as ` (2 of 3)` if only some sites contributed to the aggregate, or an empty string.
+    """Return a suffix such as ` (2 of 3)` if only some sites contributed to an aggregate, or an empty string.
 
-    Counts never get the suffix, because a count's range covers all sites.
+    Counts never get the suffix. A pooled count is given as a lower and an upper bound, and those bounds already account
+    for every queried site.
     """
     is_partial = not isinstance(cell, PooledCount) and 0 < len(cell.sites) < site_count
     return f" ({len(cell.sites)} of {site_count})" if is_partial else ""
@@ -439,9 +440,9 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
 def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
     """Check whether `cell` is a histogram that `site` contributed to.
 
-    The caller uses this to avoid reporting that the site withheld the histogram. Before the sixth edition (version) of
-    the evaluation rules, sites label the routine rounding of bins with the cause `threshold`, although nothing was
-    withheld.
+    If so, the caller must not report that the site withheld the histogram, even if the site gave the cause `threshold`.
+    Before the sixth edition (version) of the evaluation rules, sites give that cause whenever they round their bin
+    counts.
     """
     return isinstance(cell, PooledBins) and site in cell.sites
 

@@ -1,6 +1,7 @@
-"""Derives histogram counts from pooled bins.
+"""Computes bounds on the number of values in each interval of a histogram that was pooled from several sites.
 
-Sites round their bin counts, so only cumulative sums from either end are reliable.
+Sites round their bin counts, so a single bin's count isn't reliable. The bounds are instead derived from cumulative
+sums that start at either end of the histogram.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lists and sorts the values (levels) of a key for a Table 1, so that `<10` comes before `10-20` and `>20`."""
+"""Lists and sorts the values of a grouping column in a Table 1, so that `<10` comes before `10-20` and `>20`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _NUMBER: Final = re.compile(r"(?:(<=|>=|[<>≤≥]) ?)?((?:(?<![^(\[<>=≤≥])-
 
 
 def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValues]:
-    """Return the values that the table definition lists for a key column, spelled as in pooled result rows."""
+    """Return the values that the policy's table definition lists for a grouping column.
+
+    The values are spelled as they are in the rows of a pooled result.
+    """
     if column is None:
         return []
     plan, levels = QueryPlan("", (), "", (group,), ()), list[GroupValues]()
@@ -38,9 +41,9 @@ def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValu
 def order_levels(
     levels: Iterable[GroupValues], listed: list[GroupValues], group: GroupExpression
 ) -> list[GroupValues]:
-    """Sort a key's distinct values (levels), with the missing value last.
+    """Sort the distinct values of a grouping column in a Table 1, with the missing value last.
 
-    Text values that the table definition lists in a custom order keep that order.
+    If the policy's table definition lists the column's text values in a custom order, that order is used.
     """
     is_custom = group.type == "text" and listed != sorted(listed)
     positions = {level: position for position, level in enumerate(listed)} if is_custom else {}

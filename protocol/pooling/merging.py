@@ -72,7 +72,10 @@ class PooledSum(PooledAggregate, frozen=True, tag="sum"):
 
 
 class BinSpan(PoolingStruct, frozen=True, array_like=True):
-    """Bounds on the number of values that sites reported together for the bins `first` through `last`."""
+    """Lower and upper bounds on the number of values in a range of histogram bins, from `first` through `last`.
+
+    Sites may merge adjacent bins, and then report one count for the whole range.
+    """
 
     first: int
     last: int

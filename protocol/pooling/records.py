@@ -1,8 +1,8 @@
 """Defines the records for offers and pooled queries, and the names that steps use to refer to them.
 
-Computing a site's response and combining the responses are both governed steps. Their intents refer to these records
-through the fields that normally identify code. The code digest is the ID of the query. For a site's response, the code
-revision is the ID of the site's offer.
+Computing a site's response and combining the responses are both governed steps. Their intents reuse the fields that
+normally identify a step's code: `code.digest` contains the ID of the query. For a site's response, `code.revision` also
+contains the ID of the site's offer.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ class Offer(CanonicalStruct, frozen=True):
     """A site's consent to let members query its table and pool the responses. A revocation withdraws the offer.
 
     The site can set its own minimum group size (`least_group`), allowed requesters (`askers`), required approval, and
-    daily query limit. These apply in addition to the same settings in the table definition.
+    daily query limit. The policy's definition of the table has the same settings, and both apply.
 
     Attributes:
         terms: the digest of the table definition that the site agrees to.
-        memory: the ID of the history that the site maintains of its earlier responses.
+        memory: the ID of the site's history of the responses that it has already sent.
         lacks: the columns that the site doesn't offer.
-        forgets: whether the site's operator accepts that this history starts over.
+        forgets: whether the site's operator has agreed to restart the history that `memory` identifies.
         cut: the time of the data cut. Rows added after this time are excluded from all responses under this offer.
     """
 
@@ -82,10 +82,10 @@ class PooledQuery(CanonicalStruct, frozen=True):
     """One `SELECT` statement that is sent to a set of sites, under one of the requester's credentials.
 
     Attributes:
-        terms: the digest of the table definition.
-        fixed_sites: whether the proof file for the result must account for every site in `sites`, by including the
-            site's response or listing it as missing. Comity 0.5 and earlier don't set this field, and can reuse a query
-            for a subset of its sites.
+        terms: the digest of the policy's definition of the queried table.
+        fixed_sites: whether the result must account for every site in `sites`. If so, the file that proves the result
+            must either include each site's response or list the site as missing. Comity 0.5 and earlier don't set this
+            field, and can reuse a query for a subset of its sites.
     """
 
     salt: Salt
