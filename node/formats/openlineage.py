@@ -70,8 +70,8 @@ class _LineageRun:
     Attributes:
         key: The string from which the run ID is derived.
         decision: The ID of the permit or refusal that applies to the run.
-        group: The intent's entry for the partitions that were decided together with the run's output.
-        output: The output, if it was permitted. Otherwise, the position of `group` in the intent.
+        group: The group of output partitions, as listed in the intent, that this run is about.
+        output: For a permitted run, the partition that it writes. Otherwise, the index of `group` in the intent.
     """
 
     key: str
@@ -135,7 +135,10 @@ class RunEventBuilder:
                 yield self._build_event("FAIL", at, run, error=", ".join(codes) or "the step failed")
 
     def _iter_materialized_partitions(self, permit: bytes) -> Iterator[tuple[bytes, str]]:
-        """Yield the start record ID and the partition key of each materialization under a permit."""
+        """Yield a `(start ID, partition key)` pair for each materialization under a permit.
+
+        The start ID identifies the record that the node signed when work on the partition began.
+        """
         after, member = b"", self._records.get_header(permit).member
         while page := self.store.find_by_subject(
             permit, "actuation", member=member, execution=True, after=after

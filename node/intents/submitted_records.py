@@ -31,9 +31,12 @@ if TYPE_CHECKING:
 def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
     """Verify and store a signed record, and send it to the members that it affects.
 
-    This organization's governance records, such as credentials, are sent to every member. A record about a step's
-    execution, such as an approval, is sent to the author of the record that it refers to. This happens even if another
-    member's staff signed the record and submitted it here, because no other node would deliver it.
+    The recipients depend on the record:
+
+    - This organization's governance records, such as credentials, are sent to every member.
+    - A record about a step, such as an approval, refers to another record, such as an intent. It is sent to that other
+      record's author. This applies even if the submitted record was signed by another member's staff, because no other
+      node would deliver it.
 
     Raises:
         `RequestRefusedError`: if the record fails verification, if this node lacks the signer's credential or
@@ -112,9 +115,10 @@ def _require_aggregate_release_approver(core: CoalitionCore, record: SignedRecor
 
 
 def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) -> None:
-    """Refuse a record that declines a site's response to a pooled query if it gives a specific reason.
+    """Check that an approver who declines to send a site's pooled query response gives no specific reason.
 
-    The query's requester can read the record, and a reason could reveal what the response contains.
+    The query's requester can read the record of the decline, and a reason could reveal what the response contains. A
+    record with a specific reason is refused.
     """
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return

@@ -232,8 +232,10 @@ class Webserver:
         `assets` is empty, the whole job is checked, and a partition is accepted even if some of the job's assets are
         unpartitioned.
 
-        The check prevents two later failures. The members would refuse an unpartitioned asset under a launch ticket for
-        a partition. Dagster would fail midway through the run if a required partition were missing.
+        The check prevents two later failures:
+
+        - If a launch ticket names a partition, the members refuse to let it materialize an unpartitioned asset.
+        - If a partitioned asset is launched without a partition, Dagster fails midway through the run.
 
         Raises:
             ConfigError: The assets are unpartitioned, don't have this partition, or require a partition.

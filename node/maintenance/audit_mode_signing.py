@@ -67,7 +67,10 @@ class SignedAuditMode:
 
 
 def explain_signing_blocker(core: CoalitionCore) -> str:
-    """Return why the node can't sign a control change, such as audit mode, or an empty string if it can."""
+    """Explain why the node can't sign a record of a change to enforcement, such as turning on audit mode.
+
+    Return an empty string if the node can sign.
+    """
     if core.is_disk_reverted:
         return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.key_renewal_command}`)"
     is_certified = core.log.origin and core.clock.now() < (get_certificate_expiry(core) or 0)
@@ -158,8 +161,8 @@ def _sign_audit_mode(core: CoalitionCore, requested: AuditModePatterns, *, is_fi
     """Write a signed record of the requested audit mode patterns to the log, unless the log is up to date.
 
     Args:
-        is_first: Whether audit mode was already in effect, through `observed.json`, before the node kept signed records
-            of it.
+        is_first: Whether this is the first signed record of an audit mode that was already on. Until now, that audit
+            mode was configured only in `observed.json`.
     """
     if not is_first and _is_logged(core, requested) and not _needs_daily_signature(core, requested):
         return

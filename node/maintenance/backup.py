@@ -172,7 +172,11 @@ def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
 
 
 def _find_files_by_backup_rule(home: NodeDirectory, backup: str) -> dict[str, Path]:
-    """Return the files in a node directory that have the given backup rule, keyed by relative path."""
+    """Return the files in a node directory that are backed up in a given way, keyed by relative path.
+
+    `backup` names the way, such as `copied`, `large`, or `database`. `node/retention_rules.py` assigns one to each
+    file.
+    """
     with _translate_os_errors(home.path, "read"):
         paths = [
             path for file in FILES if file.backup == backup for path in file.list_existing_files(home.path)

@@ -1,8 +1,8 @@
-"""Writes a node directory's coalition file and roots, and keeps them in sync with the running node.
+"""Writes a node directory's `coalition.toml` and roots, and keeps them in sync with the running node.
 
 The files are first written when the node joins a coalition. A running node then updates them with the epochs, keys, and
-addresses that it learns, so the files that you hand out are never older than the epoch that the node uses. The roots of
-earlier epochs are retained for verifying bundles that end before the latest epoch.
+addresses that it learns. As a result, the files that an operator gives to others always include the node's current
+epoch. The roots of earlier epochs are retained, because they are needed to verify bundles from those epochs.
 """
 
 from __future__ import annotations
@@ -172,7 +172,10 @@ def _get_issue_order(certificate: SignedRecord) -> tuple[int, int]:
 
 
 def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedRecord) -> bool:
-    """Check whether a certificate supersedes the coalition file's certificate for a node and changes its keys."""
+    """Check whether a certificate gives a node new keys, compared with the keys listed in `coalition.toml`.
+
+    The certificate counts only if it was issued later than the file's certificate for that node.
+    """
     new = _to_node_entry(certificate)
     for node in entry.nodes:
         if node.node == new.node and (node.key, node.transport_key) != (new.key, new.transport_key):

@@ -192,10 +192,11 @@ def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[byte
 def _find_counterpart_start(
     other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord
 ) -> str:
-    """Return the ID of the record that shows when work on a version started, in the coalition `other`.
+    """Given a version recorded in one coalition, find a second coalition's record that work on it started.
 
-    That coalition is missing the version's materialization record, which must refer to this ID. The record is chosen in
-    the same way as in `node/intents/execution/materializations.py`.
+    The second coalition (`other`) is missing the version's materialization record. Writing that record requires the ID
+    of the start record, which this function returns. The start record is chosen in the same way as in
+    `node/intents/execution/materializations.py`.
     """
     start_record = source.core.record_set.get(version.start, Start)
     counterparts = (
@@ -319,10 +320,10 @@ def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
 
 
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
-    """Copy missing records of started work from a step's first coalition to another of its coalitions.
+    """Copy the records that a step started work from the step's first coalition to a coalition that lacks them.
 
-    The records are missing because the node crashed while it was handling the start request, so the step never began
-    the work.
+    The records are missing because the node crashed while it was handling the step's request to start. The step never
+    got a response, so it never began the work.
     """
     finished_starts = {
         record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)
@@ -383,8 +384,10 @@ def _find_latest_unmatched_result(
 ) -> VerifiedRecord[Observation] | None:
     """Return the newest result of an asset check that one coalition has and another coalition lacks.
 
-    `results` and `counterparts` are the two coalitions' results. A result counts as missing if `counterparts` has fewer
-    results with the same outcome. Return `None` if no result is missing, or if `counterparts` contains a later result.
+    `results` comes from the first coalition, and `counterparts` from the second. Results are compared by counting each
+    outcome. For example, the second coalition lacks a failure if it has fewer failures than the first.
+
+    Return `None` if the second coalition lacks nothing, or if it already has a later result.
     """
     surplus = Counter(check.header.outcome for check in results) - Counter(
         counterpart.header.outcome for counterpart in counterparts

@@ -1,4 +1,4 @@
-"""Detects from a node's stores that its disk was reverted to an earlier state.
+"""Detects that a node's disk was reverted to an earlier state, by inspecting the node's record databases.
 
 After a revert, the node must switch to a new signing key. The switch is recorded as if the node had been restored from
 a backup.
@@ -55,8 +55,8 @@ def is_key_stopped_by_revert(home: NodeDirectory, config: Config, key: bytes) ->
 def record_revert_as_restore(home: NodeDirectory, config: Config, key: bytes) -> bool:
     """Record a disk revert as a restore from backup, once the node has switched to a new signing key.
 
-    `key` is the ID of the new key. A restore is recorded only if a revert forced a different key to stop signing.
-    Return whether a new restore was recorded.
+    `key` is the ID of the new key. Nothing is recorded unless one of the node's earlier keys had to stop signing
+    because the disk was reverted. Return whether a new restore was recorded.
 
     Raises:
         `ConfigError`: for the same reasons as `record_restore`.

@@ -1,12 +1,15 @@
 """Implements `comity node doctor`, which runs read-only checks for each coalition and merges the findings.
 
-A finding says what is wrong with a node or its directory, and which command fixes it.
+A finding says what is wrong with a node or its directory, and which command fixes it. A check is skipped if something
+that it depends on is invalid, and its finding then names that dependency.
 
-This module defines the order of the checks. They are implemented in `node/maintenance/doctor_node_dir.py` (files and
-their contents), `node/maintenance/doctor_machine.py` (clock, port, disk, store, and packages),
-`node/maintenance/doctor_workers.py` (processes that run steps), `node/maintenance/doctor_web_ui.py` (the web UI behind
-a proxy), and `node/maintenance/doctor_node.py` (responses from a running node). If a check's prerequisite is invalid,
-the check is skipped and its finding states the prerequisite.
+This module defines the order of the checks, which are implemented in these modules:
+
+- `node/maintenance/doctor_node_dir.py`: files and their contents.
+- `node/maintenance/doctor_machine.py`: clock, port, disk, store, and packages.
+- `node/maintenance/doctor_workers.py`: processes that run steps.
+- `node/maintenance/doctor_web_ui.py`: the web UI behind a proxy.
+- `node/maintenance/doctor_node.py`: responses from a running node.
 """
 
 from __future__ import annotations

@@ -160,9 +160,10 @@ def _predict_obligations(
 
 
 def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
-    """Submit a step's intents, storing the IDs of all of them with each one.
+    """Submit a step's intents, one per coalition, and link them to each other.
 
-    Without these links, each intent would be treated as the step's only decision.
+    Each intent is stored with the IDs of all of the step's intents. Without these links, one coalition's decision would
+    be mistaken for the decision on the whole step.
     """
     resumptions = [
         (part, intent_submission.find_resumable_intent(part.core, part.chosen.draft, part.request))
@@ -220,13 +221,16 @@ def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool 
 
 
 def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDecision]) -> StepResponse:
-    """Add encryption and sharing instructions to a step's response.
+    """Add encryption and sharing instructions to the node's response to a step.
 
-    The response lists the outputs to seal (encrypt), the outputs whose digests need a salt, the outputs to share, and
-    the inputs that need decryption keys. An output is sealed or salted if any of its coalitions requires it.
+    The response gains these lists:
 
-    If an output is a closed export, the response also lists the inputs that are themselves closed exports in any
-    coalition.
+    - The outputs that any of the step's coalitions requires to be sealed (encrypted).
+    - The outputs whose digests any of those coalitions requires to be salted.
+    - The outputs to share with partners.
+    - The inputs that need decryption keys.
+    - The inputs that are closed exports in any coalition. These are listed only if the step also writes a closed
+      export.
     """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
@@ -287,8 +291,8 @@ def _apply_joint_decision(responses: Sequence[CoalitionDecision], *, by_asset: b
 def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
     """Return the input assets that a step must verify before it reads them.
 
-    These are the inputs that the step's intents list, plus the inputs that pass from one coalition to another. An input
-    of the second kind is omitted if the step itself produces it.
+    The result includes every input that the step's intents list. It also includes inputs that the step transfers from
+    one coalition to another, unless the step produces them itself.
     """
     governed_inputs, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in responses:
@@ -302,7 +306,9 @@ def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
 
 
 def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
-    """Return the intents of a step that list `asset` as an output, or the first intent if none does.
+    """Select, from a step's intents (one per coalition), those that list `asset` as an output.
+
+    If no intent lists the asset, only the step's first intent is returned.
 
     Raises:
         `RequestRefusedError`: `governance_missing` if one of the step's coalitions is unavailable and so could not

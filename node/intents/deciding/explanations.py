@@ -191,10 +191,11 @@ def add_candidate_input_partitions(request: StepRequest) -> StepRequest:
 
 
 def _infer_input_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
-    """Return a copy of a step request with its input partitions filled in as an orchestrator would specify them.
+    """Return a copy of a step request, filling in the input partitions that an orchestrator would specify.
 
-    If an input specifies no partition but its asset is partitioned, the step reads the known partitions that match its
-    output partitions. If none match, it reads all partitions.
+    This affects partitioned inputs for which the request gives no partition. The step is assumed to read the existing
+    partitions that have the same keys as its output partitions. If there are none, it is assumed to read all
+    partitions.
     """
     written = {output.partition for output in request.outputs}
     realm = predict_environment(core, request.credential, request.ticket)
@@ -348,7 +349,10 @@ def list_counting_warnings(
 
 @dataclass(frozen=True, slots=True)
 class ReachabilityLimits:
-    """How unreachable members would limit a decision, assuming that the reachable members vote as this node does."""
+    """The effect of unreachable members on a step's predicted decision.
+
+    The prediction assumes that all reachable members vote as this node does.
+    """
 
     causes: tuple[CodedReason, ...] = ()
     needs: tuple[CodedReason, ...] = ()

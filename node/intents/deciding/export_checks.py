@@ -1,4 +1,8 @@
-"""Checks a step's outputs before a vote: warns about open exports, and blocks apparent exports that have no policy."""
+"""Checks a step's outputs for unprotected exports before the members vote.
+
+The module warns about exports that have no column allowlist. It also blocks outputs that look like exports but have no
+policy entry.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +68,8 @@ def block_ungoverned_exports(core: CoalitionCore, request: StepRequest) -> list[
     Each such output is also saved so that a person can review whether it is an export. Governed steps are skipped,
     because their permits already block such outputs.
 
-    A step is blocked only under a closed (deny-by-default) policy. If the node is in several coalitions, that policy
-    must belong to the coalition in which this organization is the only member.
+    A step is blocked only under a closed (deny-by-default) policy. If the node is in several coalitions, only the
+    policy of this organization's single-member coalition counts.
     """
     present = core.coalitions.list_active_cores()
     closed_coalition = next(

@@ -90,10 +90,11 @@ def _build_rerun_error(message: str) -> RequestRefusedError:
 def resume_second_intent_drafts(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults, drafts: Sequence[CoalitionDraft]
 ) -> Sequence[CoalitionDraft]:
-    """Return drafts that resume an identical step's open follow-up intent, or `drafts` unchanged if there is none.
+    """Redraft a step's intents so that a rerun resumes the follow-up intent that an earlier run left open.
 
-    A follow-up intent additionally declares the copies of classified columns that the earlier step found in its
-    outputs.
+    A step submits a follow-up intent when it finds copies of classified columns in its outputs. To match that intent,
+    the new drafts must declare the same copies. If no identical step has an open follow-up intent, the given `drafts`
+    are returned unchanged.
     """
     latest = drafts
     while len(copies := _find_discovered_column_copies(latest[0])) > len(latest[0].request.column_copies):
@@ -108,9 +109,10 @@ def resume_second_intent_drafts(
 
 
 def _find_discovered_column_copies(coalition_draft: CoalitionDraft) -> list[ColumnCopy]:
-    """Return the copies of classified columns that an identical step found in its outputs under the current policies.
+    """Return the copies of classified columns that an earlier, identical step found in its outputs.
 
-    Results from other policies are ignored, because a different policy may not classify those columns.
+    The earlier step is ignored if it ran under different policies, because the current policies may not classify the
+    same columns.
     """
     core = coalition_draft.core
     for row in core.store.list_intents(dedup=coalition_draft.chosen.draft.dedup):

@@ -67,7 +67,10 @@ def renew_permit_if_lapsed(core: CoalitionCore, intent: bytes, context: StepMeas
 
 
 def _renew_evidence(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
-    """Update a resumed intent with evidence from the process that now requests it, whose packages may differ."""
+    """Update a resumed intent's evidence about the step's code and installed packages.
+
+    The process that resumes the intent may have different packages than the process that submitted it.
+    """
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or context is None or has_device_evidence(core, context):
         return
@@ -165,9 +168,12 @@ def find_resumable_intent(
     3. An open intent with the same output versions, code, configuration, and inputs. A permitted intent stays open
        until its output versions have been written.
 
-    A permit is valid for only one run. A candidate of the third kind is therefore skipped if another run has started
-    work under its permit, or if a run that is still active has received the permit. The candidate is also skipped if
-    the step's launch ticket does not cover it, or if new code reviews might permit more outputs.
+    A permit is valid for only one run. An open intent (case 3) is skipped in any of these situations:
+
+    - Another run has started work under the intent's permit.
+    - A run that is still active has received that permit.
+    - The step's launch ticket does not cover the intent.
+    - Submitting a new intent might get more outputs permitted, because new code reviews have arrived.
     """
     open_intent = _find_unfinished_intent(core, intent_draft, request)
     if open_intent is not None:
@@ -227,10 +233,10 @@ def _could_new_reviews_permit_more(
 
 
 def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: AnyRecord) -> bool:
-    """Check whether a run's own launch ticket authorizes an intent that another run has submitted.
+    """Check whether a run's own launch ticket authorizes it to reuse an intent that another run submitted.
 
-    A run must pass this check to reuse the intent, unless it resumes the other run. Without the check, a run with a
-    copied or narrower ticket would gain all the permissions of the other run's ticket.
+    Without this check, a run with a copied or narrower ticket would gain all the permissions of the other run's ticket.
+    The check isn't required if the run is resuming the other run.
     """
     own, others = intent_draft.intent.header.subject, other.header.subject
     if own == others:

@@ -180,9 +180,9 @@ def _compute_joint_outcome(
     permitted: Mapping[OutputKey, PermittedOutput],
     waiting: set[OutputKey],
 ) -> StepOutcome:
-    """Compute a step's overall outcome from its permitted and pending outputs.
+    """Compute a step's overall outcome when several coalitions decide on its outputs.
 
-    The step waits for its pending outputs only in these cases:
+    If some outputs are still undecided, the step waits for them only if at least one of the following is true:
 
     - No output is permitted yet.
     - The step's outputs must be written together.
@@ -203,7 +203,10 @@ def _compute_joint_outcome(
 def _select_decisive_responses(
     responses: Sequence[StepResponse], outcome: StepOutcome
 ) -> Sequence[StepResponse]:
-    """Return the coalitions' responses that led to an outcome, listing responses to withdrawn intents last."""
+    """Select, from the coalitions' responses to a step, those responsible for the step's overall outcome.
+
+    Responses whose intent was withdrawn come last.
+    """
     decisive = [
         response
         for response in responses
@@ -314,10 +317,10 @@ def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> Permitted
 def iter_narrowed_claims(
     decisions: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
 ) -> Iterator[tuple[CoalitionDecision, tuple[Claim, ...]]]:
-    """Yield each coalition whose permit allows more than the coalitions jointly allow, with narrower claims.
+    """Find the permits that allow a step more than all of its coalitions agree on, and yield narrower terms.
 
-    A claim is the part of a permit that says what is allowed for one group of output partitions. The yielded claims
-    should replace those in the coalition's permit.
+    Each result pairs one coalition's decision with new claims that should replace those in its permit. A claim is the
+    part of a permit that says what is allowed for one group of output partitions.
     """
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [

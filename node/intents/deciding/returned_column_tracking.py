@@ -96,9 +96,10 @@ def _save_returned_columns(core: CoalitionCore, returned_columns: ReturnedColumn
 
 
 def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None:
-    """Store, for each input and output of a step, whether any downstream step reads that asset.
+    """Store, for each input and output of a step, whether any step uses that asset as an input.
 
-    The node can then look up the answer when it records a new version, instead of searching for readers.
+    When the node later records a new version of the asset, it can look up this answer instead of searching for
+    downstream steps.
     """
     if not request.outputs or not any(map(has_closed_policy, core.coalitions.list_active_cores())):
         return

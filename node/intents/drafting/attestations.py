@@ -31,12 +31,13 @@ def sign_attestation(
     key: bytes = b"",
     hardware_quote: bytes = b"",
 ) -> SignedRecord:
-    """Sign an attestation record that describes a step's execution context.
+    """Sign an attestation record, which is evidence about the code and machine that run a step.
 
-    Without `hardware_quote`, the evidence is a software measurement.
+    If the caller passes no `hardware_quote`, the evidence consists only of what the step measured in software.
 
     Args:
-        challenges: The challenges that the evidence responds to. Defaults to the recently received challenges.
+        challenges: The IDs of the challenges to include, which show that the evidence is fresh. Defaults to the
+            challenges that the node received recently.
 
     Raises:
         `RequestRefusedError`: `form_invalid` or `evidence_unwritable`.

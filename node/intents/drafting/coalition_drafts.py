@@ -168,9 +168,9 @@ def find_unavailable_inputs(
 def split_audit_mode_request(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Mapping[CoalitionCore, StepRequest]:
-    """Split a step in audit mode into the request that each coalition would evaluate.
+    """Split the request of a step in audit mode into one request for each coalition that would evaluate it.
 
-    If no coalition would evaluate the step, the whole request is assigned to the caller's coalition (`core`). That
-    coalition then records that the step would not have been evaluated.
+    If no coalition would evaluate the step, the whole request goes to the coalition passed as `core`. That coalition
+    then records that the step would not have been evaluated.
     """
     return split_step_request(list(core.coalitions), request, defaults) or {core: request}

@@ -129,14 +129,21 @@ def add_column_annotations(
 
 
 def get_applicable_column_copies(core: CoalitionCore, request: StepRequest) -> Sequence[ColumnCopy]:
-    """Return the copied columns that a step reported, or nothing if the coalition predates protocol edition 5."""
+    """Return the output columns that a step reported as being copies of input columns.
+
+    The result is empty if the coalition uses a protocol version below 5.
+    """
     return request.column_copies if core.record_set.edition >= Edition.FIFTH else ()
 
 
 def add_copy_sources_to_annotations(
     governance: Governance, annotation_specs: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
 ) -> list[ColumnAnnotationSpec]:
-    """Return an output's column annotations with the source of each detected copy added, as if it were declared."""
+    """Update an output's column annotations to show which input column each copied column came from.
+
+    Each detected copy is treated as if the asset's definition had declared that input column as its source. The result
+    is a new list.
+    """
     annotations = list(annotation_specs)
     for copy in copies:
         annotation = next(

@@ -191,10 +191,10 @@ def resolve_step_credential(
 
 
 def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> bytes:
-    """Map a credential from another coalition to one in this coalition with the same holder, key, and environment.
+    """Translate a credential from another coalition into the equivalent credential in this coalition.
 
-    If there is no match, the node's default credential for automated jobs is not used instead, because it may grant
-    more than the holder is allowed to do.
+    The equivalent has the same holder, key, and environment. If there is none, the step is refused. Falling back to the
+    node's credential for automated jobs could grant more than the holder is allowed to do.
     """
     source_core = core.coalitions.find_core_with_record(credential, core)
     original = source_core.record_set.get(credential, Credential) if source_core is not core else None
@@ -224,9 +224,10 @@ def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> byte
 
 
 def _format_issue_command(core: CoalitionCore, template: VerifiedRecord[Credential]) -> str:
-    """Return the command that issues a credential in a coalition to the holder of the `template` credential.
+    """Return a CLI command that issues a new credential to the holder of an existing one (`template`).
 
-    The command includes a pattern option, because a credential without a pattern would cover every asset.
+    The command includes a placeholder for an asset pattern, because a credential without a pattern would cover every
+    asset.
     """
     body, realm = template.body, get_credential_environment(template.body)
     arguments = [

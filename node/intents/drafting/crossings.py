@@ -91,13 +91,13 @@ ROUNDS_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class _VersionBatch:
-    """Versions of one asset that look identical to a coalition that receives them as inputs.
+    """Input versions of one asset that another coalition sees as identical, so one description covers them all.
 
     Attributes:
         state: The versions' owners, data classes, and restrictions. Column classes are not stored here.
         columns: The column classes, as a mapping from class name to hashed column names.
-        versions: The versions' record IDs in the source coalition. Set only if the receiving coalition accepts vouchers
-            from that coalition.
+        versions: The versions' record IDs in the source coalition. Set only if the receiving coalition accepts the
+            source coalition's vouchers.
     """
 
     slots: tuple[VersionSlot, ...]
@@ -221,10 +221,10 @@ class _CrossingPlanner:
         return self._inputs[core, asset]
 
     def _require_valid_input(self, version: InputVersion, output: str) -> None:
-        """Validate an input version in the coalitions that won't check it during their own vote.
+        """Validate a step's input version in the coalitions that have a record of it but won't vote on its use.
 
-        These are the coalitions that have a record of the input, but don't decide on the step's output asset
-        (`output`).
+        A coalition normally checks an input when it votes. This method covers the coalitions that don't decide on
+        `output`, the asset that is derived from the input.
         """
         _, asset, partition, _ = version.slot
         target = self._step.outputs[output]
@@ -292,9 +292,11 @@ def _build_version_batch(
 ) -> _VersionBatch:
     """Describe one input version for a coalition that has no record of it, as a batch of size one.
 
-    The description merges the version's owners, classes, and restrictions from every coalition that has a record of it.
-    `recognized` lists the coalitions whose vouchers are accepted. The first of them that has the version is chosen to
-    provide the voucher.
+    The description merges the version's owners, classes, and restrictions from every coalition that does have a record.
+
+    Args:
+        recognized: The coalitions whose vouchers the receiving coalition accepts. The voucher will come from the first
+            one that has a record of the version.
     """
     batches: list[_VersionBatch] = []
     source_core, vouched = next((core for core in recognized if core in version.records), None), None
@@ -345,9 +347,10 @@ def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
 def _iter_vouchable_entries(
     core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
 ) -> Iterator[bytes]:
-    """Yield a voucher entry (a hash) for each input from another coalition that this node would vouch for.
+    """Yield the hash that a voucher would list for each input that comes from another coalition.
 
-    If the node objects to an input, it yields no entry and stores the reason in `core.voucher_state`.
+    An input is skipped if this node would itself refuse to sign a voucher for it. The reason is then stored in
+    `core.voucher_state`.
     """
     for batch in data:
         for source_core in core.coalitions.list_other_cores(core):
@@ -366,7 +369,10 @@ def _iter_vouchable_entries(
 def _predict_output_states(
     core: CoalitionCore, request: CoalitionStepRequest, defaults: StepDefaults
 ) -> Iterable[tuple[str, _VersionBatch]]:
-    """Yield the predicted state of each output in a coalition's request, assuming it gets all required approvals."""
+    """Predict the owners, classes, and restrictions of each output that one coalition decides on.
+
+    The prediction assumes that the step gets all required approvals.
+    """
     context = build_draft_evaluation_context(core, draft_intent(core, request, defaults))
     evaluation = evaluate_vote_request(context)
     if not isinstance(evaluation, EvaluationFault) and any(
@@ -449,9 +455,10 @@ def _build_crossing(
     output_specs: Sequence[OutputSpec],
     notes: Sequence[ColumnAnnotationSpec],
 ) -> Crossing:
-    """Build the `Crossing` that describes a cross-coalition input to an output.
+    """Build the description (`Crossing`) that an intent gives of an input from another coalition.
 
-    It includes the classes of only those columns that the output can contain.
+    The description is specific to one output. Column classes are included only for the columns that this output can
+    contain.
     """
     governance, declared = require_governance(core), collect_output_columns(core, output_specs)
     classified: ColumnsByLabel = defaultdict(set)
@@ -489,7 +496,11 @@ def _build_crossing(
 def _require_owner_consent(
     core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
 ) -> None:
-    """Check that a coalition supports cross-coalition inputs, and that every outside owner consents to the transfer."""
+    """Check that a step may bring data from other coalitions into this coalition.
+
+    This coalition's protocol version must support such transfers. In addition, every owner of the data who isn't a
+    member of this coalition must consent.
+    """
     if core.record_set.edition < Edition.THIRD:
         raise RequestRefusedError(
             "crossing_not_possible",
@@ -531,7 +542,10 @@ def _require_owner_consent(
 
 
 def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
-    """Refuse to let sealed data from a recognized coalition flow into an asset that this coalition does not seal."""
+    """Refuse a step that would turn another coalition's sealed data into an unsealed asset in this coalition.
+
+    The check applies only to data from coalitions whose vouchers this coalition accepts.
+    """
     source_cores = {source_core.coalition: source_core for source_core in list_recognized_source_cores(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         source_core = source_cores[vouched.coalition]

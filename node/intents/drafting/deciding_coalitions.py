@@ -51,13 +51,14 @@ class InputVersion:
         }
 
     def map_owners_to_coalitions(self) -> dict[str, list[CoalitionCore]]:
-        """Map each partner that owns data in this version to the coalitions in which its consent is requested.
+        """Map each partner that owns data in this version to the coalitions in which to request its consent.
 
-        Only coalitions that have a record of the version are considered. An owner is asked in those that it belongs to,
-        and only their records show whether the owner has waived its right to consent.
+        Only coalitions that have a record of the version are considered:
 
-        An owner may belong to none of them, because it agreed to transfer its data out of its own coalition. The
-        coalition that received the data then decides on the owner's behalf.
+        - Normally, the owner is a member of some of these coalitions, and is asked there. Only the records of those
+          coalitions show whether the owner has waived its right to consent.
+        - The owner may be a member of none, because it agreed to transfer its data out of its own coalition. The
+          coalition that received the data then decides on the owner's behalf.
         """
         states, coalitions_by_owner = self.get_governance_states(), dict[str, list[CoalitionCore]]()
         for owner in sorted(
@@ -77,10 +78,10 @@ class InputVersion:
 
 
 def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
-    """Check whether a placeholder stands in for an owner in the coalitions that have partners.
+    """Check whether the records that partners see list a version's owner only through a placeholder name.
 
-    A placeholder is a name in a version's list of owners that represents the owner's whole coalition. If the result is
-    true, the owner's real name appears only in this organization's single-member coalition.
+    The placeholder represents the owner's whole coalition. If the result is true, the owner's real name appears only in
+    the records of this organization's single-member coalition.
     """
     shared_owners = {
         name for core, state in states.items() if not core.is_sole_member for name in state.owners
@@ -220,7 +221,10 @@ def split_step_by_coalition(
 def _add_replaced_versions_as_inputs(
     cores: Sequence[CoalitionCore], request: StepRequest, realm: str
 ) -> StepRequest:
-    """Make an adoption depend on the versions that it replaces, so that their owners and classes are preserved."""
+    """Make the request to adopt existing data list the versions that it replaces as inputs.
+
+    The adopted data then inherits the owners and classes of those versions.
+    """
     slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in request.outputs)
     known = [
         out
@@ -260,7 +264,13 @@ def _plan_outputs(
 def _find_governing_coalitions(
     cores: Iterable[CoalitionCore], asset: str, output: RequestedOutput
 ) -> set[CoalitionCore]:
-    """Return the coalitions whose policy covers an output or its upstream assets, or where a partner writes it."""
+    """Return the coalitions that govern one output of a step.
+
+    A coalition governs the output in either of these cases:
+
+    - The coalition's policy covers the output, or an asset that the output is derived from.
+    - In that coalition, the output asset's writer is a partner rather than this organization.
+    """
     return {
         core
         for core in cores
@@ -274,11 +284,14 @@ def _find_owner_coalitions(
 ) -> set[CoalitionCore]:
     """Return the coalitions in which partners must consent because they own data in the given versions.
 
+    There is one exemption. If this node has already carried a version into an alliance with a voucher, the version's
+    source coalition (region) is not asked again. The node reads that version like any other member of the alliance.
+    Without the exemption, the node could combine data from several regions only by first transferring all of it into
+    its own region.
+
     Args:
-        alliances: The coalitions that govern all of the step's outputs. Suppose that this node carried a version into
-            such an alliance with a voucher. The node then reads that version like any other alliance member, without
-            asking the source coalition (region) again. Without this exemption, the node could combine data from several
-            regions only if all of that data were first transferred into its own region.
+        alliances: The coalitions that govern all of the step's outputs. The exemption applies only to versions carried
+            into these coalitions.
     """
     owner_coalitions: set[CoalitionCore] = set()
     for version in versions:

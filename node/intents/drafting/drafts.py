@@ -93,10 +93,11 @@ class CoalitionStepRequest(StepRequest):
     `build_coalition_requests` builds these requests.
 
     Attributes:
-        crossings: For each output, the inputs that only other coalitions have records of.
-        crossed: Maps the opaque ID of each input in `crossings` to the actual versions. Only this node knows the
-            mapping.
-        vouchable: The voucher entries (hashes) of the inputs in `crossings` that this node would vouch for.
+        crossings: For each output, the inputs that only other coalitions have records of. Each such input is identified
+            by an opaque ID.
+        crossed: Maps each of those opaque IDs to the actual versions. Only this node knows the mapping.
+        vouchable: The inputs in `crossings` for which this node would sign a voucher. Each is given as the hash that
+            the voucher would list.
         is_whole: Whether this request includes all of the step's outputs.
         way: The execution mode that another coalition chose for the step, or `None` if this coalition chooses.
         purpose_known: Whether a policy in another coalition defines the step's purpose.
@@ -196,13 +197,16 @@ def is_covered_by_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
 def resolve_input_versions(
     core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, output_columns: frozenset[str] | None
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
-    """Find the latest committed version of each `(asset, partition)` input that is visible in an environment.
+    """Find the latest committed version of each of a step's inputs, and report the inputs that are missing.
 
-    Two special cases determine whether an input is reported as missing:
+    Each input is an `(asset, partition)` pair. Only versions that are visible in the given environment count. There are
+    two special cases:
 
-    - A partition that was never materialized is not missing if the step reads another partition of the asset that
-      exists. If the partition turns out to contain unrecorded data, reading that data is refused.
-    - A version is missing if it contains columns that the current policy withholds. It must be rematerialized.
+    - A step may read several partitions of one asset. If at least one has a version, those that were never materialized
+      don't count as missing. If such a partition does contain data, the step is refused when it tries to read that
+      data.
+    - An existing version counts as missing if it contains columns that the current policy withholds. It must be
+      rematerialized.
 
     Args:
         output_columns: The columns that the step writes, as returned by `collect_output_columns`.
@@ -333,11 +337,17 @@ def _compute_dedup_keys(
     purpose: str,
     way: ExecutionMode,
 ) -> tuple[bytes, bytes]:
-    """Return two hashes that identify intents for the same work: the current one and the one used by 0.1.0."""
+    """Compute the deduplication hash that is equal for all intents that request the same work.
+
+    The result is a pair: the hash in its current form, and the hash as Comity 0.1.0 computed it.
+    """
     digests = [sha256(encode(group)) for group in partition_groups]
 
     def compute_dedup_key(digest: bytes) -> bytes:
-        """Compute a hash that is equal for all intents that request the same work with the code digest `digest`."""
+        """Compute a hash that is equal for all intents that request the same work.
+
+        `digest` is the hash of the step's code, which is one of the values that must match.
+        """
         key_fields = {
             "classes": digests,
             "code": digest,
@@ -396,7 +406,7 @@ def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunRefere
 def compute_source_digests(core: CoalitionCore, request: StepRequest) -> dict[str, bytes]:
     """Return the digest of each output's source code, keyed by fully qualified asset ID.
 
-    The result is empty before the fourth edition of the protocol, whose records are the first to support these digests.
+    The result is empty if the coalition uses a protocol version below 4, whose records can't contain these digests.
     """
     if request.sources is None or core.record_set.edition < Edition.FOURTH:
         return {}
@@ -472,10 +482,10 @@ class _OutputDependencies:
 def _resolve_output_dependencies(
     core: CoalitionCore, request: StepRequest, inputs: Iterable[bytes]
 ) -> dict[str, _OutputDependencies]:
-    """Return the dependencies of each output asset for which a step declares them.
+    """Return what each output asset is derived from, if the step declares dependencies for that output.
 
-    All other outputs depend on every input of the step. The result is empty in the first edition of the protocol, whose
-    records cannot express per-output dependencies.
+    An output that is missing from the result depends on every input of the step. The result is empty in protocol
+    version 1, whose records cannot express per-output dependencies.
     """
     outputs_with_reads = [
         output for output, *_ in _group_equivalent_outputs(request.outputs) if output.reads is not None
@@ -602,8 +612,12 @@ def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: st
 def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
     """Return the input versions for a step's follow-up intent, which must match what the step has already read.
 
-    The result contains the inputs of the step's original intent, whose ID is `follows`. It also contains those of the
-    latest input versions (`newest`) that the step itself wrote under the original intent.
+    A step submits a follow-up intent when it finds copies of classified columns in its outputs. The result contains all
+    inputs of the step's original intent, plus any inputs that the step itself wrote under that intent.
+
+    Args:
+        follows: The ID of the original intent.
+        newest: The latest version of each input. The versions that the step wrote are selected from this set.
     """
     first = core.record_set.get(
         dict(list_linked_intents(core, parse_hex_id(follows, "follows"))).get(core), Intent

@@ -54,9 +54,10 @@ _OUTCOME_ORDER: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 
 @dataclass(frozen=True, slots=True)
 class ChosenDraft:
-    """An intent drafted in the chosen execution mode, with the predicted outcome of every mode that was considered.
+    """An intent drafted in the execution mode that the node chose for a step.
 
-    `trials` is ordered from lowest to highest impact, and is empty if there was no choice to make.
+    `trials` gives the predicted outcome of each mode that was considered, starting with the mode that has the least
+    impact, such as a dry run. It is empty if there was no choice to make.
     """
 
     draft: IntentDraft

@@ -104,7 +104,11 @@ def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obl
 
 @lru_cache(maxsize=16)
 def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
-    """Map each entry's asset pattern in an encoded policy to its filter list obligations and their rules."""
+    """Index a policy's filter list obligations by the asset pattern that they apply to.
+
+    The policy is passed as encoded bytes. Each key is the pattern of an `[[assets]]` entry, and each value is a list of
+    `(obligation, rule)` pairs.
+    """
     policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
         name = demand.obligation.parameters.get("list")

@@ -27,8 +27,8 @@ def resolve_common_purpose(cores: Sequence[CoalitionCore], requested: str, defau
     """Return the one purpose that a step uses in all of its coalitions, and whether any policy defines it.
 
     A step that requests no purpose normally gets the node's default. However, the default is meant for the
-    organization's own work, so the step's first coalition may not recognize it. In that case, if a coalition defines
-    exactly one purpose, that purpose is used instead.
+    organization's own work, so the first of the step's coalitions may not define it. The step then uses the purpose of
+    a coalition that defines exactly one, if there is such a coalition.
     """
     known = [_list_policy_purposes(core) for core in cores]
     sole_purposes = (next(iter(names)) for names in known if len(names) == 1)
@@ -44,14 +44,14 @@ def _list_policy_purposes(core: CoalitionCore) -> set[str]:
 def validate_purpose(
     core: CoalitionCore, purpose: str, credential: Credential, *, is_known: bool = False
 ) -> None:
-    """Check that a step's purpose is defined by a policy or listed in its credential.
+    """Check that a step's purpose is defined by a policy or listed in the step's credential.
 
-    A misspelled purpose would otherwise bypass the restrictions on the intended purpose. Coalitions on the first
-    edition of the protocol may continue to use purposes that they never listed.
+    A misspelled purpose would otherwise bypass the restrictions on the intended purpose. Coalitions that still use
+    protocol version 1 also accept undefined purposes.
 
     Args:
-        is_known: Whether another of the step's coalitions defines the purpose, which is sufficient for a single-member
-            coalition.
+        is_known: Whether another of the step's coalitions defines the purpose. If so, a single-member coalition accepts
+            the purpose too.
 
     Raises:
         `RequestRefusedError`: `purpose_missing`, `form_invalid`, or `purpose_unknown`.

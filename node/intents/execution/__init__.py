@@ -1,1 +1,5 @@
-"""Handles work under a permit: input reads, start records, new versions, reports on them, and copies for partners."""
+"""Handles the work that a step does once it has a permit.
+
+This package verifies the inputs that the step reads, and records the start of its work and the versions that it writes.
+It also records check results for those versions, and authorizes copies for partners.
+"""

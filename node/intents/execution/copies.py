@@ -167,12 +167,13 @@ def _refuse_copy(
 ) -> ReleaseResponse:
     """Build the response that denies a partner a copy of a version.
 
-    The response has the causes, and the record ID of any earlier copy. If the version can never be exported, that is
-    the only cause reported.
+    The response lists the causes. If the version can never be exported, that is the only cause listed. If the partner
+    received a copy earlier, the response also has the ID of that copy's record.
 
-    `copying` means that the caller was about to make the copy. In that case, the node notes the blocked recipient in
-    memory. If the version needs its own approval, the node also signs an "awaiting approval" record, once per
-    recipient.
+    Args:
+        copying: Whether the caller was about to make the copy. If so, the node remembers in memory that the partner was
+            blocked. If the policy requires approval of each version, the node also signs an "awaiting approval" record,
+            once per partner.
     """
     ((core, version),) = request.versions
     records = [
@@ -188,11 +189,11 @@ def _refuse_copy(
 
 
 def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
-    """Publish a record stating that a version needs its own approval before a partner may receive it.
+    """Publish a record stating that a version is waiting for approval before a partner may receive it.
 
-    The record lets the partner's steps keep reading the previous copy in the meantime. It is written in each coalition
-    that requires the approval (`each_version`). It is also written in the partner's coalition, even if that coalition
-    has no such requirement.
+    The record lets the partner's steps keep reading the previous version in the meantime. It is written in every
+    coalition whose policy requires approval of each version (`each_version`). It is also written in the partner's
+    coalition, even if that coalition has no such requirement.
     """
     receiver = request.receiver
     for result in request.results:
@@ -269,11 +270,11 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
 def refuse_if_version_approval_required(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
-    """Refuse an output if each of its versions needs an approval before partners may receive it.
+    """Refuse an output that needs approval of each version, because its store can't wait for that approval.
 
-    Call this only if the output's store can't keep a new version from partners until it is approved. The refusal code
-    is `store_without_copies`. Adopted data is exempt because it already exists, and query extracts are exempt because
-    they are not tables in a store.
+    Call this only for a store that can't hide a new version from partners until the version is approved. The refusal
+    code is `store_without_copies`. Adopted data is exempt because it already exists, and query extracts are exempt
+    because they are not tables in a store.
     """
     if get_extract_source(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return

@@ -98,7 +98,7 @@ def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member
 def _record_download(grant: AccessGrant[Literal["fetch"]]) -> None:
     """Record that a member downloaded the given versions, once per version and permit.
 
-    A member's first download of a version is also recorded as that member's copy.
+    The first time that a member downloads a version, the node also signs a record that the member now has a copy.
     """
     request = grant.request
     ((core, intent, permit),), member = request.permits, request.receiver

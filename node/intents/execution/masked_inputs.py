@@ -67,8 +67,8 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """Return the environment whose pseudonymization keys a step receives.
 
-    This is normally the environment in which the step runs. In an isolated execution mode, such as a dry run, it is the
-    environment that the step's credential was issued for.
+    This is normally the environment in which the step runs. If the step runs in an isolated execution mode, such as a
+    dry run, the result is instead the environment that the step's credential was issued for.
     """
     credential = (
         core.record_set.get(intent.body.credential, Credential)
@@ -140,10 +140,11 @@ class InputMaskingAnalyzer:
         """Return the masking already applied to an output table's inputs, and a warning if joins on them may fail.
 
         Pseudonyms match in a join only if the same key produced them. The step is refused if two inputs should have
-        used the same key but didn't. These differences cause at most a warning:
+        used the same key but didn't. In the following cases, the keys are expected to differ, so the step gets at most
+        a warning:
 
         - The inputs were pseudonymized for different purposes.
-        - One input used this organization's own key, and another used a shared key.
+        - One input used this organization's own key, and another used a key shared with partners.
         """
         inputs = self._trace_inputs(asset)
         input_replacements, unmasked_columns = (
@@ -193,7 +194,11 @@ class InputMaskingAnalyzer:
         return self._inputs[asset]
 
     def _build_planned_input(self, asset: str) -> TracedInput:
-        """Describe an output that its own step also reads, as it will be after the permit's masking is applied."""
+        """Predict the columns and masking of a table that a step first writes and then reads as an input.
+
+        The table doesn't exist yet, so the prediction is based on its own inputs and on the masking that the permit
+        requires.
+        """
         name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
         output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))
@@ -210,10 +215,10 @@ class InputMaskingAnalyzer:
         )
 
     def _map_filter_lists_read(self, asset: str) -> dict[str, str]:
-        """Return the filter lists that apply to an output, identified both with and without their version numbers.
+        """Return the filter lists that apply to an output, as a mapping from versioned to unversioned labels.
 
-        Each dictionary value is a list's label from `format_list_filter`. Its dictionary key is the same label followed
-        by the version number that the step reads.
+        An unversioned label, from `format_list_filter`, consists of the obligation code and the list's name. The
+        versioned label adds the number of the list version that the step reads.
         """
         if asset not in self._obligations:
             return {}
@@ -229,8 +234,8 @@ class InputMaskingAnalyzer:
     def _collect_input_replacements(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
         """Return the masked columns of the given inputs, noting whether any pseudonyms match the step's own keys.
 
-        Each masked column records the filter lists that were applied to it. Only the lists that also apply to the
-        output `asset` are kept.
+        Each returned column also names the filter lists that were already applied to it. A list is left out unless it
+        also applies to `asset`, the output that is derived from these inputs.
         """
         lists = self._map_filter_lists_read(asset)
         narrowed = (
@@ -245,13 +250,13 @@ class InputMaskingAnalyzer:
         )
 
     def _check_pseudonyms_against_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
-        """Compare an input's pseudonyms with those that the step would produce, and annotate them with the result.
+        """Check whether a step can use an input column's existing pseudonyms, and return the annotated column.
 
         The annotations include:
 
-        - `stays`: Whether the pseudonyms already satisfy the step's obligation. They do if the step's key produced
-          them. An agent's extract also accepts a partner's pseudonyms for the same purpose and environment, unless the
-          values were pseudonymized twice.
+        - `stays`: Whether the pseudonyms already satisfy the step's obligation. This is true if they were produced with
+          the step's key. For an agent's extract, it is also true if a partner produced them for the same purpose and
+          environment, and the values were pseudonymized only once.
         - `cure`: Advice on how to regenerate the pseudonyms.
         - `is_stale`: Whether this organization produced the pseudonyms, and only the key has changed since.
         """
@@ -277,11 +282,15 @@ class InputMaskingAnalyzer:
     def _analyze_extract_source(self, asset: str) -> UpstreamMasking:
         """Return the masking and row filters already applied to a table that an agent wants to query.
 
+        The query is refused in any of these cases:
+
+        - Somewhere in the table's lineage, values chosen by an agent were pseudonymized or looked up in a filter list.
+        - The table's pseudonyms are filtered by a list that an agent wrote.
+        - The table was filtered with an older version of a list, and the list's latest version can't be applied to the
+          table.
+
         Raises:
-            `RequestRefusedError`: `table_unusable` in three cases. First, an agent chose values in the table's lineage
-                that were then pseudonymized or looked up in a filter list. Second, the table's pseudonyms are filtered
-                by a list that an agent wrote. Third, the table was filtered with an older version of a list, and the
-                latest version can't be applied to it.
+            `RequestRefusedError`: `table_unusable` in these cases.
         """
         source = get_extract_source(asset)
         versions = [
@@ -361,12 +370,13 @@ class InputMaskingAnalyzer:
     def _get_row_filter_state(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], condition: str, column: str
     ) -> tuple[set[str], bool]:
-        """Return whether a row filter was applied to a version, and whether it could be applied again.
+        """Return whether a row filter was applied to a version, and whether the filter could be applied again.
 
-        Returns:
-            A set and a Boolean. The set is empty if the filter was not applied. For a filter list, the set has one
-                label for each list version that was applied. For a filter on a flag column, it has the obligation's
-                code. The Boolean is true if the filtered column still has unmasked values to test.
+        A row filter removes rows based on a filter list or a flag column. The result is a pair:
+
+        1. A set that is empty if the filter was not applied. For a filter list, the set has one label for each version
+           of the list that was applied. For a flag column, it contains the obligation's code.
+        2. Whether the column that the filter tests still has unmasked values.
         """
         trace, output_obligations = (
             self._tracer.trace(core, version),

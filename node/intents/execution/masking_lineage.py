@@ -49,12 +49,12 @@ CACHED_TRACES_MAX: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class MaskingTrace:
-    """The masking applied to a version and its ancestors.
+    """The masking applied to a version and its ancestors, and any influence that an AI agent had on their data.
 
     Attributes:
-        agent_asset: The name of an asset that an AI agent wrote, if this version or one of its ancestors is such an
-            asset.
+        agent_asset: An asset in the lineage that an agent wrote, if there is one. This may be the version's own asset.
         probed_asset: An asset in which values chosen by an agent were pseudonymized or looked up in a filter list.
+            Querying it could reveal who is behind a pseudonym or on the list.
         lists: For a version written by an agent, the filter lists that were applied to the agent's extracts. Each list
             is identified by its name and version number.
         is_complete: Whether this node has every record in the version's lineage.
@@ -226,9 +226,9 @@ def derive_masking_trace(
 ) -> MaskingTrace:
     """Compute which columns of a derived table are masked, by combining its inputs' masking with its own.
 
-    A column counts as masked if it is masked in an input, unless another input has an unmasked column of the same name.
-    If an input's pseudonyms can't be tied to a column in this way, they are recorded without a column name, because
-    they could be in any column.
+    Columns are matched by name. A column inherits an input's masking, unless another input has an unmasked column of
+    the same name. If a pseudonymized input column isn't inherited by name, its pseudonyms could still be in any output
+    column. The result then lists them with an empty column name.
 
     Args:
         columns: The derived table's columns, or `None` if it has all of its inputs' columns.
@@ -336,15 +336,16 @@ class MaskingTracer:
     ) -> MaskingTrace:
         """Compute which of a version's columns are masked, based on its inputs and its permit.
 
-        If the version may contain rows from earlier runs, filter lists that were applied to its inputs are disregarded,
-        because those rows may not have been filtered.
+        The result normally also notes the filter lists that were applied to the inputs. These are left out if the
+        version may contain rows from earlier runs, because those rows may not have been filtered.
 
-        The result's `probed_asset` is set if agents must not query the version, which happens in any of these cases:
+        If agents must not query the version, the result's `probed_asset` names the asset responsible. This happens in
+        any of these cases:
 
         - Values that an agent chose were pseudonymized.
         - Values that an agent chose were looked up in a filter list that wasn't applied to the agent's extracts.
-        - The version's pseudonyms are filtered by a list that an agent chose.
-        - An input already has a `probed_asset`.
+        - The version's pseudonyms are filtered by a list whose contents an agent chose.
+        - One of these cases applies to an input.
         """
         input_versions, is_complete = find_input_versions(core, version)
         obligations, name = (
@@ -446,7 +447,10 @@ def _add_extract_pseudonyms(
 def _find_extract_filter_lists(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], tables: Collection[str]
 ) -> set[str] | None:
-    """Return the filter lists applied to the extracts behind an agent-written version, or `None` if unknown."""
+    """Return the filter lists applied to the extracts that an agent queried to produce a version.
+
+    Return `None` if the node doesn't know which extracts the agent queried.
+    """
     start_record, requests = core.record_set.get(version.body.start, Start), core.coalitions.agent_requests
     is_own = start_record is not None and version.member == core.identity.member
     request = requests.get(start_record.body.run.run) if start_record and requests and is_own else None

@@ -225,10 +225,14 @@ def _find_deciding_intents(
 def _find_counterpart_starts(
     core: CoalitionCore, intent: bytes, first: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
-    """Return one coalition's records of the start of some work, given a start record from another coalition.
+    """Given one coalition's record that a step started work, find the matching records in a second coalition.
 
-    `request.start` identifies the start record in the coalition `first`. The results come from the coalition `core`,
-    newest first. They belong to `intent`, and have the same asset and run as that start record.
+    A start record matches if it has the same asset and run. The newest match comes first.
+
+    Args:
+        core: The coalition to search.
+        intent: The ID of the step's intent in the coalition to search.
+        first: The coalition that has the known start record, whose ID is `request.start`.
     """
     first_start = first.record_set.get(parse_hex_id(request.start, "start"), Start)
     if first_start is None:
@@ -730,10 +734,10 @@ def _require_classes_preserved(
     permitted: PermittedPartition,
     retained_columns: Sequence[str],
 ) -> None:
-    """Refuse a version if a column loses a class while it still contains values from earlier runs.
+    """Refuse a new version that would remove a class from a column that still contains values from earlier runs.
 
-    Otherwise, the old values would escape the rules for that class. Columns that the policy lists are exempt, because
-    the policy sets their classes.
+    Otherwise, the old values would escape the rules for that class. The check skips columns that the policy lists by
+    name, because the policy sets their classes.
     """
     previous_version = core.record_set.get(body.previous if retained_columns else None, MaterializationRecord)
     governance = core.record_set.get_governance()
@@ -782,9 +786,9 @@ def _iter_parent_version_ids(
 def _get_digest_binding(
     core: CoalitionCore, request: MaterializationRequest
 ) -> Literal["nothing", "table", "value"] | None:
-    """Return the record's `bound_by` value, which states what the version's digest covers.
+    """Return the `bound_by` value for a materialization record, which states what the version's digest covers.
 
-    In the first edition of the protocol, the field does not exist and the media type carries the same information.
+    In protocol version 1, the field does not exist, and the record's media type carries the same information.
     """
     if core.record_set.edition is Edition.FIRST and request.bound_by != "nothing":
         return None

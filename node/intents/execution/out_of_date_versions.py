@@ -45,12 +45,14 @@ because sensors poll twice a minute.
 def compute_out_of_date_page(
     core: CoalitionCore, location: str, after: str
 ) -> Iterator[list[OutOfDateVersion] | None]:
-    """Yield one page of this organization's out-of-date versions, ordered by ID.
+    """Yield one page of this organization's versions that are out of date after a withdrawal of consent.
 
-    While it builds the page, the generator periodically yields `None` so that other work can run.
+    The versions are ordered by ID. While it builds the page, the generator periodically yields `None` so that other
+    work can run.
 
-    `location` is the storage from which the caller will delete the versions. For the exchange, a version is listed only
-    if it may have been copied there and no deletion of the copy has been recorded.
+    Args:
+        location: The storage from which the caller will delete the versions. If this is the exchange, only versions
+            that may still have a copy there are listed. A copy whose deletion has been recorded doesn't count.
     """
     page: list[OutOfDateVersion] = []
     coalition_by_version = {
@@ -85,9 +87,9 @@ def get_last_withdrawal_time(core: CoalitionCore) -> int:
 
 
 def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
-    """Return the IDs of versions that partners reported as out of date but that this node has no record of.
+    """Find the versions that partners have reported as out of date, and return the IDs unknown to this node.
 
-    `present` is a cache of the reported IDs that the node does have records of. It is updated in place.
+    `present` caches the reported IDs whose records the node already has. The function adds to this set in place.
     """
     reports = (
         report

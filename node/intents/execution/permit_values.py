@@ -44,13 +44,14 @@ _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
-    """Return what a step needs to apply its permit: pseudonym keys, filter lists, and its inputs' masking.
+    """Return the pseudonym keys and filter lists that a step needs, and the masking that its inputs already have.
 
     Keys and lists are returned only while the step's permits are valid. As an exception, work that has already started
     can get them after a permit expires, until the intent expires.
 
-    A missing pseudonym key is normally an error. It is tolerated if only query extracts need the key, and their source
-    tables are already pseudonymized with that kind of key (own or shared).
+    It is normally an error if the node lacks a required pseudonym key. The exception is a key that is needed only for
+    query extracts whose source tables are already pseudonymized. Those tables must use the same kind of key: either the
+    organization's own, or one shared with partners.
 
     Raises:
         `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, or any refusal from
@@ -117,17 +118,22 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
 def _get_authorized_pseudonym_key(
     grant: AccessGrant[Literal["values"]], home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
 ) -> bytes:
-    """Return a pseudonym key that will be sent out of the node.
+    """Return a pseudonymization key that the node is about to send to a step.
 
-    Sending a key requires an access grant, whereas sending only the key's ID does not.
+    The caller must pass an access grant, which proves that the access checks have passed. Sending only the key's ID
+    needs no grant.
     """
     return _derive_pseudonym_key(grant.request.core, home, intent, kind)
 
 
 def _has_pseudonyms_already(values: PermitValues, response: StepResponse, kind: str) -> bool:
-    """Check whether a step can do without one kind of pseudonym key (own or shared).
+    """Check whether a step can run without a pseudonymization key because its inputs are already pseudonymized.
 
-    It can if only query extracts need the key, and each extract's source table already has pseudonyms of that kind.
+    `kind` selects the key: the organization's own, or one shared with partners. The result is true if both of these
+    conditions hold:
+
+    - The only outputs that need the key are query extracts.
+    - Each extract's source table already has pseudonyms from that kind of key.
     """
     for output in response.outputs:
         kinds = (
@@ -158,9 +164,10 @@ def _derive_pseudonym_key(
 
 
 def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: VerifiedRecord[Intent]) -> bytes:
-    """Return the shared pseudonym key for a step's purpose.
+    """Return the pseudonymization key that this node shares with partners for a step's purpose.
 
-    The key is looked up in the first nonempty group of the step's coalitions:
+    Keys are stored per coalition. If the step has several coalitions, the function consults the first of these groups
+    that isn't empty:
 
     1. Coalitions that have partners and whose rules require a shared key.
     2. Coalitions that have partners.
@@ -169,7 +176,7 @@ def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: Verifi
     A coalition that was created to replace an older one may use the older coalition's key.
 
     Raises:
-        `RequestRefusedError`: `key_not_shared` unless all coalitions in the group have the same key.
+        `RequestRefusedError`: `key_not_shared` unless all coalitions in the consulted group have the same key.
     """
     purpose = intent.body.purpose
     coalitions = [coalition for coalition, _ in list_linked_intents(core, intent.id)]
@@ -225,9 +232,9 @@ def _load_filter_list_values(
     *,
     in_any_spelling: bool,
 ) -> FilterListValues:
-    """Return the hashed person IDs in a filter list.
+    """Return the hashed person IDs in the version of a filter list that a step reads.
 
-    The hashes come from the data subject index, which is stored for the version of the list that the step reads.
+    The hashes come from an index file that the node stores for that version (the data subject index).
 
     Raises:
         `RequestRefusedError`: `list_unusable` if the step reads no version of the list, or if the index is missing or

@@ -37,14 +37,15 @@ def _get_refusal_code(use: AccessKind) -> str:
 
 
 def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
-    """Check whether a step may have the decryption keys or files that it requests, and return an access grant.
+    """Check that a step may have the decryption keys or files that it requests, and return proof of the check.
 
     If access is denied, the first failed condition determines the error code:
 
-    - An expired permit, or one that has lost its quorum, gives `permit_expired`.
-    - Other problems with the permit are reported under their original codes, and so is an asset that isn't shared.
-    - A problem that this node's operator must fix is reported under its original code, but not to a partner.
-    - Everything else gives `key_refused` or `fetch_refused`.
+    - If the permit has expired or lost its quorum, the code is `permit_expired`.
+    - If the permit has another problem, or the asset isn't shared, the code is that of the failed condition.
+    - If this node's operator must fix the problem, this organization's own steps also get the code of the failed
+      condition.
+    - In all other cases, the code is `key_refused` or `fetch_refused`.
 
     A partner is never told about this node's internal problems, or about reasons from a coalition that the partner
     isn't in.

@@ -95,9 +95,9 @@ def _iter_changed_view_sources(
     request: ReadRequest,
     versions: Sequence[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> Iterator[str]:
-    """Yield the input assets of a view whose newest version differs from the one that the view recorded.
+    """Yield the assets that a database view reads and that have changed since the view's version was recorded.
 
-    Inputs that are themselves views are checked recursively.
+    If the view reads other views, their inputs are checked recursively.
     """
     views, pending, seen = (
         {resolve_asset_id(core, name) for name in request.views},
@@ -121,13 +121,13 @@ def _iter_changed_view_sources(
 def _resolve_expected_version(
     core: CoalitionCore, request: ReadRequest, asset: str, sidecar_version: bytes | None
 ) -> dict[CoalitionCore, bytes]:
-    """Return the ID of the input version that a reader must get, in each coalition that has a record of it.
+    """Determine which version of an input a reader is supposed to read, and return its ID in each coalition.
 
-    For a step with intents, this is the version that the intents list. The result is empty if they don't list the
-    input.
+    The version depends on the reader:
 
-    For a reader without an intent, or with one that this node doesn't track, it is the newest version. If the node
-    knows of no version, it uses the one named in the sidecar (the file of signed records next to the data).
+    - A step with intents must read the version that its intents list. The result is empty if they don't list the input.
+    - A reader that has no intent known to this node must read the newest version. If the node knows of no version, it
+      uses the one named in the sidecar (the file of signed records next to the data).
     """
     linked = list_linked_intents(core, parse_hex_id(request.intent, "intent")) if request.intent else []
     intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
@@ -237,13 +237,13 @@ def _explain_mismatch(
     expected: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
 ) -> ReadResponse:
-    """Build the rejection, with an explanation, for data that doesn't match the expected version.
+    """Build the response that rejects an input whose data doesn't match the expected version, and explain why.
 
-    The default cause is `content_changed`. The cause is `lineage_of_another` if the data is an intact, different
-    version, which requires both of the following:
+    The cause is normally `content_changed`. It is `lineage_of_another` if the data turns out to be an intact copy of
+    some other version. For that, both of the following must be true:
 
     - The data matches the version named in its sidecar (the file of signed records next to the data).
-    - That version is readable, or was rolled back by this organization.
+    - That other version may still be read, or this organization has rolled it back.
     """
     body = expected.body
     label = _format_asset_partition(body.asset, body.partition)

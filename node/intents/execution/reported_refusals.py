@@ -58,14 +58,15 @@ def _has_releases(core: CoalitionCore, request: RefusalRequest) -> bool:
 def remember_refusal(
     core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
-    """Store a truncated copy of a reported refusal in memory, dropping the oldest refusal if there are too many.
+    """Keep a truncated copy of a step's reported refusal in memory, dropping the oldest if there are too many.
 
-    If `request.inputs` is set, the request reports a step that failed, rather than one that was refused. A failure is
-    stored only if the policy withheld data from one of those inputs. The response then says what was withheld.
+    The same request can also report that a step failed, in which case `request.inputs` lists the step's inputs. A
+    failure is stored only if the policy withheld data from one of those inputs. The response then says what was
+    withheld.
 
     Args:
-        since: For a possible retry, the time from which to look for duplicates. An identical refusal isn't stored
-            twice.
+        since: Pass a time if the request may be a retry. The refusal isn't stored again if an identical one was stored
+            at or after this time.
     """
     now = core.clock.now()
     if request.inputs:
@@ -126,8 +127,8 @@ def remember_blocked_recipient(
 ) -> None:
     """Remember that a partner was denied a copy of a version, or the version's decryption key.
 
-    The node can't work out later which partners are waiting, because only the asset's store knows who the asset is
-    published for.
+    This is how the node knows which partners are waiting. It has no other way to find out, because the list of intended
+    recipients is known only to the store that publishes the asset.
     """
     blocked_recipients = core.coalitions.refused_recipients
     blocked_recipients.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
@@ -150,8 +151,8 @@ def clear_copy_refusals(
 ) -> None:
     """Note that a partner is no longer blocked from receiving a copy of an asset.
 
-    If no other partner is still blocked, also delete the asset's refused copies from the node's list of recent
-    refusals.
+    If this was the last blocked partner, the node also removes the entries about copying the asset from its list of
+    recent refusals.
     """
     waiting = core.coalitions.refused_recipients.get((version.body.asset, version.body.partition), set())
     waiting.discard(recipient)

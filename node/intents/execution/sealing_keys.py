@@ -159,10 +159,10 @@ def release_keys(
     file was encrypted only after the version was recorded, the recorded digest serves as the salt.
 
     Args:
-        release_template: The record of the handout to sign, with the list of versions still to be filled in.
-        same_bytes: Also return the keys of other versions with the same plaintext, because stores and readers can't
-            tell such versions apart. Earlier versions that may no longer be read are excluded. Otherwise, a step could
-            unlock one by falsely reporting the same digest.
+        release_template: A template for the record of the handout. The function fills in the versions and signs it.
+        same_bytes: Whether to also return the keys of other versions with the same plaintext, because stores and
+            readers can't tell such versions apart. Earlier versions that may no longer be read are excluded, so that a
+            step can't unlock one by falsely reporting the same digest.
 
     Raises:
         `RequestRefusedError`: `sealing_unready`, `store_set_back`, or `key_refused`.
@@ -199,7 +199,10 @@ def release_keys(
 
 
 def find_already_released_versions(core: CoalitionCore, release_template: ShareRelease) -> set[bytes]:
-    """Return the IDs of versions whose keys or files this organization already released under the same permit."""
+    """Return the IDs of the versions whose keys or files this organization has already handed out under a permit.
+
+    `release_template` specifies the permit, and whether to look for keys or for files.
+    """
     releases = (
         filter_by_body_type(ShareRelease, core.record_set.list_permit_records(release_template.permit))
         if release_template.permit is not None
@@ -247,8 +250,8 @@ def _find_interchangeable_versions(
     falsely reporting the same digest.
 
     Returns:
-        The matching versions, and a flag that is true if none was excluded. Only if the flag is true may the reader
-            also decrypt files that were encrypted after their version was recorded.
+        The matching versions, and a flag that is true if none was excluded. The flag tells the caller whether it may
+            also hand out keys for files that were encrypted only after their version was recorded.
     """
     identical = find_versions_with_same_digest(core, version)
     earlier = (other for other in identical if other.body.generation < version.body.generation)
@@ -282,7 +285,8 @@ def _derive_intermediate_value_key(
 ) -> KeysByHeader:
     """Derive the key that encrypts values passed between the Dagster ops that share one intent.
 
-    The `grant` argument is otherwise unused. Requiring it proves that the caller has checked the intent's permits.
+    The function never reads its `grant` argument. The argument is required only as proof that the caller has checked
+    the intent's permits.
     """
     del grant
     data_keys.ensure_data_secret(home)
@@ -303,11 +307,14 @@ class InputKeys:
 
 
 def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRequest) -> InputKeys:
-    """Return the decryption keys for this organization's inputs to a step, and signed requests for partners' keys.
+    """Prepare the decryption keys that a step needs for its inputs.
+
+    For inputs that this organization wrote, the result contains the keys. For partners' inputs, it contains signed
+    requests to send to the partners. Assets that no permitted output reads are skipped. If `request.own` is set, the
+    result also has a key for values passed between the step's ops.
 
     All of the step's permits must be in force, and this organization's inputs must still be valid. If the step uses
-    hardware attestation, only the attested process receives keys. Assets that no permitted output reads are skipped. If
-    `request.own` is set, the result also has a key for values passed between the step's ops.
+    hardware attestation, only the attested process receives keys.
 
     Raises:
         `RequestRefusedError`: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`, or `permit_expired`.
@@ -434,13 +441,14 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
 def release_key_for_check(
     core: CoalitionCore, home: NodeDirectory, request: KeysRequest, worker: str
 ) -> bytes:
-    """Return the wrapped key of one of this organization's versions for an asset check, which has no permit.
+    """Return a version's decryption key so that an asset check can read the version without a permit.
 
-    An earlier failed check doesn't block the key, so that the check can run again.
+    The version must be this organization's own. The key is itself encrypted to the public key in the request. It is
+    returned even if an earlier check failed, so that the check can run again.
 
     Raises:
-        `RequestRefusedError`: `not_found`, `sealing_unready`, or `key_refused` if the version is a partner's, invalid,
-            or out of date.
+        `RequestRefusedError`: `not_found` or `sealing_unready`. The code is `key_refused` if the version is a
+            partner's, is invalid, or is out of date.
     """
     version_id = parse_hex_id(request.to_check, "to_check")
     core = core.coalitions.find_core_with_record(version_id, core)

@@ -228,7 +228,7 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
 def require_own_start_record(
     core: CoalitionCore, start_id: bytes
 ) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
-    """Return one of this organization's start records, together with the core of its coalition.
+    """Look up this organization's record that a step started work, and return it along with its coalition.
 
     Raises:
         `RequestRefusedError`: `start_unknown`.
@@ -287,9 +287,9 @@ def offer_new_versions(
 ) -> list[CodedReason]:
     """Offer a shared asset's new versions to partners, and return the causes that block any downloads.
 
-    Versions that need an approval are recorded as waiting for it. To save time, access is checked only for the first
-    version, because versions from one step are usually blocked for the same reasons. Versions that each need their own
-    approval are all checked.
+    If the policy requires approval of each version, every version is checked, and unapproved ones are recorded as
+    waiting. Otherwise, only the first version is checked. This saves time, because versions from one step are usually
+    blocked for the same reasons.
     """
     core = core.coalitions.find_core_with_record(version_ids[0], core)
     causes: list[CodedReason] = []
@@ -326,8 +326,10 @@ def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
     """Check whether a partner may read a version only after this node has signed a release for it.
 
-    This is the case if the policy requires an approval for each version (`each_version`). If that setting is removed,
-    it remains true for an unreleased version if that version or the previous one was recorded as awaiting approval.
+    This is the case if the policy requires an approval for each version (`each_version`).
+
+    Removing that setting doesn't free the versions that were already waiting. An unreleased version still needs a
+    release if it, or the version before it, was recorded as awaiting approval.
     """
     if is_subject_to_version_approval(core, version, member):
         return True

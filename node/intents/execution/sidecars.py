@@ -53,11 +53,12 @@ def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) 
 
     The result is the same on every call. A sidecar normally contains every record needed to verify the version.
 
+    In this organization's own storage, sidecars are shortened for an intent with more than `INTENT_REPEAT_INTERVAL`
+    partitions. Most of them then contain only the materialization record and the record of the start of work. A sidecar
+    for a partner's copy is always complete, because the partner may not have the other records.
+
     Args:
-        own: Whether the sidecar is for this organization's own storage, rather than for a partner's copy. If so, and
-            the intent has more than `INTENT_REPEAT_INTERVAL` partitions, most sidecars contain only the materialization
-            record and the record that work started. A copy's sidecar is always complete, because the partner may not
-            have the other records.
+        own: Whether the sidecar is for this organization's own storage, rather than for a partner's copy.
     """
     version = core.record_set.get(version_id, MaterializationRecord)
     start = core.record_set.get(version.body.start, Start) if version is not None else None

@@ -63,7 +63,7 @@ class _StartContext:
 
     @cached_property
     def grant(self) -> AccessGrant[Literal["start"]]:
-        """The access grant for starting new work under the permit.
+        """Proof that the access checks allow new work to start under the step's permit.
 
         Raises:
             `AccessDeniedError`: if no new work may start.
@@ -143,9 +143,10 @@ def _find_common_run(deciders: decisions.LinkedIntents) -> str:
 
 
 def _write_starts(context: _StartContext, startable: Sequence[_StartablePartition]) -> StartResponse:
-    """Write the start records in one coalition, stopping at the first group of partitions that is refused.
+    """Record in one coalition that a step is starting work on the given partitions.
 
-    The refusal is raised only if no partition was started.
+    The partitions are recorded in groups, stopping at the first group that is refused. An error is raised only if no
+    partition was started.
     """
     responses: list[StartResponse] = []
     written: list[SignedRecord] = []
@@ -164,9 +165,10 @@ def _write_starts(context: _StartContext, startable: Sequence[_StartablePartitio
 def _find_startable_partitions(
     core: CoalitionCore, request: StartRequest, since: int | None
 ) -> tuple[_StartContext, list[_StartablePartition]]:
-    """Validate a start request in one coalition, and return its context and the partitions that may start.
+    """Validate a step's request to start work in one coalition, and return the partitions that may start.
 
-    The list ends before the first refused partition. A refusal is raised only for the request's first partition.
+    The partitions are checked in order, stopping at the first that is refused. An error is raised only if the very
+    first partition is refused. The result also includes the `_StartContext` needed to record the start.
     """
     if len(request.also) > ADDITIONAL_PARTITIONS_MAX:
         raise RequestRefusedError(
@@ -186,8 +188,9 @@ def _find_startable_partitions(
 class _StartablePartition:
     """A partition that has passed the checks for starting work.
 
-    For a new attempt, `basis` is the access grant that allows it. To continue an unfinished attempt, `basis` is the ID
-    of that attempt's start record.
+    Attributes:
+        basis: What allows the work. For a new attempt, this is the proof that the access checks passed. For an
+            unfinished attempt that continues, it is the ID of the record signed when that attempt started.
     """
 
     partition: str
@@ -294,10 +297,10 @@ def _check_partition(
 def _group_adjacent_partitions(
     context: _StartContext, startable: Sequence[_StartablePartition]
 ) -> Iterator[list[_StartablePartition]]:
-    """Group partitions that can share one new start record.
+    """Group partitions so that a single record can state that work started on the whole group.
 
-    Partitions are grouped if they are adjacent in sort order and have the same attempt number. The first protocol
-    edition doesn't support grouping.
+    Partitions are grouped if they are adjacent in sort order and have the same attempt number. Protocol version 1
+    doesn't support grouping.
     """
     classes = context.intent.body.classes
     partitions = sorted(

@@ -33,9 +33,8 @@ from comity.protocol.serialization.verified import AnyRecord, filter_by_body_typ
 def record_verification(core: CoalitionCore, request: VerificationRequest) -> VerificationResponse:
     """Sign and publish this organization's verdict (passed or failed) on any member's committed version.
 
-    A verdict takes effect only if it is a failure and this organization is entitled to report on the version. The
-    response's `counts` field is then true, and the writer's node acts on the verdict. Other verdicts are still
-    published.
+    Every verdict is published, but only a failure has an effect, and only if this organization is authorized to report
+    on the version. In that case, the response's `counts` field is true, and the writer's node acts on the failure.
 
     Raises:
         `RequestRefusedError`: `not_found`, `partition_missing`, `form_invalid`, or `not_promoted`.
@@ -155,7 +154,10 @@ def _find_identical_result(
 
 
 def _find_opposite_results(core: CoalitionCore, version: AnyRecord, request: CheckRequest) -> list[AnyRecord]:
-    """Return this node's unwithdrawn reports that give the opposite result for the same check and version."""
+    """Return this node's earlier results of an asset check that contradict a new result for the same version.
+
+    Results that have been withdrawn are omitted.
+    """
     if request.passed:
         reports, _ = find_adverse_records({version.id}, core.record_set)
         withdrawn = collect_revoked_ids(reports.values())

@@ -88,7 +88,8 @@ class _ListVersion:
 class _FilteredOutput:
     """A version, or an agent's extract, that was filtered with a filter list.
 
-    `days` is how long the data stays usable after the list excludes another person, according to the data's permit.
+    `days` is the grace period that the data's permit sets. If the list later excludes someone new, the data stays
+    usable for this many days.
     """
 
     core: CoalitionCore
@@ -98,7 +99,11 @@ class _FilteredOutput:
 
 
 class _ListUse(NamedTuple):
-    """A filter list version, with the obligation code and the environment in which the list was applied."""
+    """One way in which a version of a filter list was applied to data.
+
+    `code` is the obligation's code, which says whether the listed people were removed or kept. `realm` is the
+    environment in which the list was applied.
+    """
 
     list_version: _ListVersion
     code: str
@@ -140,10 +145,10 @@ _PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 
 
 def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
-    """Return the salts that may be used to hash the person IDs in a new version (its data subject index).
+    """Return the salts that a step may use to hash the person IDs in a new version.
 
-    A filter list reuses the salt of its previous version so that their hashes can be compared. For a filter list, that
-    salt comes first in the result.
+    There is always one salt that is unique to the version. If the asset is a filter list, the salt of its previous
+    version comes first in the result. Reusing that salt lets the node compare the hashed IDs of the two versions.
     """
     start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
     start_record = (
@@ -162,9 +167,10 @@ def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, parti
 
 
 def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:
-    """Return the asset IDs of the filter lists used by rule files that contain `substring`.
+    """Return the asset IDs of the filter lists mentioned in any rule file whose text contains `substring`.
 
-    All policies and owner rules are searched, whether or not they are in force.
+    The search covers all policies, and all rules that owners have set for their own data, even those that are not in
+    force.
     """
     record_sets = [coalition.record_set for coalition in core.coalitions]
     texts = {policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(Policy)}
@@ -251,9 +257,9 @@ def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None
 def _scan_filtered_outputs(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion
 ) -> Iterator[None]:
-    """Scan for new records that have a filter list version as an input, and track the filtered outputs.
+    """Find newly recorded outputs that were filtered with one version of a filter list, and track them.
 
-    Records that read the list as a cross-coalition input are included.
+    The scan also finds outputs that were recorded in a different coalition than the list.
     """
     for coalition in core.coalitions:
         input_ids = (
@@ -272,9 +278,10 @@ def _scan_filtered_outputs(
 def _track_filtered_output(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion, row: RecordRow
 ) -> None:
-    """Track a record that a filter list was applied to, if a withdrawal could still affect it.
+    """Add a filtered output to those that are watched for withdrawals of consent, if one could still affect it.
 
-    Only this organization's extracts, and its committed versions that are not yet out of date, are tracked.
+    The output must belong to this organization. It must be either a query extract, or a committed version that is not
+    yet out of date.
     """
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
@@ -321,11 +328,11 @@ def _find_current_list_obligations(
 def _track_recovered_versions(
     core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> None:
-    """Add versions that were recovered after a restore from backup to the scan for consent withdrawals.
+    """Include versions whose records were lost in a restore from backup in the scan for consent withdrawals.
 
-    The restore lost these versions' records, and partners have since sent them back. The node no longer knows which
-    version of a filter list was applied to them. If a current rule can apply the list to their asset, the node assumes
-    that they were filtered with the list as of the backup.
+    Partners have since sent the records back, but the node no longer knows which version of a filter list was applied
+    to the data. The node assumes that it was the list as of the backup. Only assets to which a current rule can apply
+    the list are included.
     """
     asset = versions[0].asset
     for restore, coalition in product(core.restore_state.read_restores(), core.coalitions):
@@ -354,17 +361,20 @@ def _track_recovered_versions(
 def _enforce_periods_for_list(
     core: CoalitionCore, home: NodeDirectory, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
-    """Mark data that was filtered with one filter list as out of date, if its grace period has ended.
+    """Mark data that was filtered with a given filter list as out of date, if its grace period has ended.
 
-    The grace period starts when the list first excludes an additional person, provided that the newest list still
-    excludes that person. If two versions of the list can't be compared, the change is assumed to exclude someone.
-    Retracted versions of the list are ignored.
+    When a new version of the list excludes another person, data filtered with an older version stays usable for a grace
+    period:
 
-    The data's permit and the current rules can each set the period's length, and the shorter length applies. If neither
-    sets a length, nothing is marked.
+    - The period starts with that new version. It is canceled if the list's newest version no longer excludes the
+      person.
+    - If two versions of the list can't be compared, the change is assumed to exclude someone. Retracted versions of the
+      list are ignored.
+    - The data's permit and the current rules can each set the period's length, and the shorter length applies. If
+      neither sets a length, nothing is marked.
 
-    If the filtered data is an agent's extract, the version that the agent derived from it is marked instead. This is
-    postponed while the agent's request is open, for up to a day.
+    An agent's extract is not itself marked. Instead, the function marks the version that the agent derived from the
+    extract. It waits up to a day for the agent's request to finish first.
 
     Args:
         versions: The versions of the filter list, oldest first.
@@ -374,9 +384,9 @@ def _enforce_periods_for_list(
     def get_current_period_days(asset: str, code: str) -> int | None:
         """Return the longest grace period for consent withdrawals that the current rules set for an asset, in days.
 
-        The current rules matter because a period may have been added after a version was written. The node can't tell
-        which of the matching rules applied to that version, so the result is `None` unless every one of them sets a
-        period.
+        The current rules are consulted because a period may have been added after a version was written. Several rules
+        may match the asset, and the node can't tell which one applied to a given version. The result is therefore
+        `None` if any matching rule sets no period.
         """
         obligations = _find_current_list_obligations(core, asset, versions[0])
         lengths = [
@@ -465,14 +475,14 @@ def _is_retracted(core: CoalitionCore, version_id: bytes) -> bool:
 def _find_period_start(
     home: NodeDirectory, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
 ) -> Generator[None, None, int | None]:
-    """Return when the grace period started for data filtered with an older version of a filter list, or `None`.
+    """Return when the grace period began for data that was filtered with an older version of a filter list.
 
-    The period starts when the list first excludes a person whom the older version (`list_version`) allowed. Only people
-    whom the newest version still excludes count. A person is excluded by being added to a denylist or removed from an
-    allowlist.
+    A list excludes a person by adding them (a denylist) or by removing them (an allowlist). The period begins with the
+    first later version that excludes someone whom the older version (`list_version`) allowed. People whom the newest
+    version allows again are ignored. Return `None` if no period has begun.
 
-    A later version that can't be compared with `list_version` is assumed to exclude someone. If the newest version
-    can't be compared, every exclusion counts.
+    Sometimes a version can't be compared with `list_version`. Such a version is assumed to exclude someone. If the
+    newest version can't be compared, nobody is treated as being allowed again.
     """
     excluded_now = _compute_newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
@@ -514,10 +524,11 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
 
 
 def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:
-    """Publish an out-of-date report for each version that is affected by the given expired outputs.
+    """Mark versions as out of date because their grace period for a consent withdrawal has ended.
 
-    The report is a verification record with a failed outcome. It is published in every coalition that has a record of
-    the version.
+    `expired` lists the filtered outputs whose period has ended. For each version that they affect, the node signs a
+    verification record with a failed outcome. The record is published in every coalition that has a record of the
+    version.
     """
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
     for filtered in expired:
@@ -547,10 +558,10 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
 
 
 def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
-    """Yield the versions to mark as out of date when a filtered output's grace period has ended.
+    """Yield the versions to mark as out of date when an output's grace period for a consent withdrawal has ended.
 
-    For an ordinary version, this is the version itself. For a query extract, it is the versions that an agent or a site
-    derived from the extract.
+    If the output is an ordinary version, only that version is yielded. If it is a query extract, the function yields
+    the versions that an agent or a site derived from the extract.
     """
     core, version = filtered.core, filtered.core.record_set.get(filtered.id, MaterializationRecord)
     if version is None:

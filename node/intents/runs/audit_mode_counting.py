@@ -177,9 +177,10 @@ def record_likely_personal_columns(core: CoalitionCore, request: ContactColumns)
 
 
 def record_audit_mode_heartbeat(core: CoalitionCore) -> None:
-    """Record that the node is running, including any preceding downtime, and delete old audit mode observations.
+    """Record that the node is running, so that audit mode results show when it was down.
 
-    Call this every minute.
+    Any downtime since the previous call is recorded too, and old audit mode results are deleted. Call this every
+    minute.
     """
     now = core.clock.now()
     if not core.read_audit_mode().patterns:
@@ -211,7 +212,7 @@ def _collect_findings_by_asset(
 ) -> dict[str, list[AuditModeOutcome]]:
     """Map each output asset of a step in audit mode to the reasons why it would be restricted, deferred, or refused.
 
-    An asset with no such reason gets a single finding that says so.
+    An asset that would be fully permitted gets a single item that states this outcome.
     """
     read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     audit_mode_inputs = {

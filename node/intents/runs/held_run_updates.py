@@ -142,11 +142,12 @@ def _find_duplicate_held_run(
 def cancel_held_run(core: CoalitionCore, run: str) -> AbandonRunResponse:
     """Stop tracking a queued run that will not proceed, and withdraw its undecided intents.
 
-    Two kinds of intent are not withdrawn:
+    An intent is not withdrawn if something else is waiting for it:
 
-    - If another held run is waiting for the intent, that run takes it over. The intent is withdrawn when the last such
-      run ends.
-    - If the intent belongs to a run that is not held in the queue, a running step is waiting for the decision.
+    - Another run that is paused in the queue may be waiting for the same intent. That run takes the intent over, and
+      the intent is withdrawn when the last such run ends.
+    - The intent may have been submitted by a run that is already executing. One of that run's steps is then waiting for
+      the decision.
     """
     run_state = find_held_run(core, run)
     if run_state is None:
@@ -213,12 +214,12 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
 
     An intent can no longer succeed in any of these cases:
 
-    - Another write has taken its output's version number.
-    - Its inputs have newer versions.
-    - The credential or launch ticket under which it was requested has expired.
+    - Another write has taken the version number of the intent's output.
+    - The intent's inputs have newer versions.
+    - The intent's credential or launch ticket has expired.
 
-    Such an intent is kept as long as a queued run or a running program may still be waiting for it. If the work is
-    still wanted, it is requested again with the next version number and the latest inputs.
+    The withdrawal is postponed as long as a queued run or a running program may still be waiting for the intent. A step
+    that still wants to do the work submits a new intent, with the next version number and the latest inputs.
 
     An intent that is dated in the future because of an incorrect clock is always withdrawn.
     """
@@ -347,10 +348,10 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
 def adjust_response_for_launch(
     core: CoalitionCore, response: StepResponse, *, has_device: bool
 ) -> StepResponse:
-    """Let a run launch if its step is deferred only for evidence that the step can't provide until it runs.
+    """Let a run launch if its step is deferred only for attestation evidence, which requires the step to run.
 
-    In that case, the deferral is replaced with a response that doesn't hold the run in the queue. Any other response is
-    returned unchanged.
+    In that case, the node's deferral is replaced with a response that lets the run leave the queue. Any other response
+    is returned unchanged.
     """
 
     def can_step_satisfy(need: CodedReason) -> bool:
@@ -364,7 +365,10 @@ def adjust_response_for_launch(
 
 
 def _is_intent_lost(core: CoalitionCore, step: HeldStep) -> bool:
-    """Check whether this process is not tracking a held step's intent, in which case the run must be resubmitted."""
+    """Check whether the node process has lost track of the intent that a step of a queued run is waiting for.
+
+    If so, the run must be resubmitted.
+    """
     lost = (
         coalition_core.store.get_intent(intent_id)
         for coalition_core, intent_id in _list_untracked_intents(core, step)
