@@ -1,6 +1,6 @@
 """Opens a stopped node so that `comity node prune` and `comity audit-mode` can sign with the node's key.
 
-These commands sign a record of the change that they make, in the node's coalitions.
+Each of these commands needs the key to add a signed record of its change to the node's coalitions.
 """
 
 from __future__ import annotations

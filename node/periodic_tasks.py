@@ -88,7 +88,11 @@ class PeriodicTasks:
         )
 
     async def refresh(self) -> None:
-        """Update the peers from the valid certificates, sign the audit mode setting, and write `governed.json`."""
+        """Bring the node's list of peers and its generated files up to date with the coalition's records.
+
+        The peers are taken from the valid node certificates. The method also signs the audit mode setting, and writes
+        the patterns of the governed assets to `governed.json`.
+        """
         # The clock may have been adjusted.
         await self.service.call(self.core.switch_to_latest_certificate)
         own_addresses: tuple[str, ...] | None = None
@@ -137,10 +141,10 @@ class PeriodicTasks:
             log.warning("coalition_not_written", detail=str(exc))
 
     def _update_own_addresses(self) -> CoalitionFile:
-        """Update this node's addresses in its coalition file, and return the file's contents.
+        """Update this node's addresses in its `coalition.toml`, and return the file's contents.
 
         This helps with recovery if all members' addresses change and no node can reach another. The operator can then
-        give the file to another member, whose node learns this node's new address from it.
+        send the file to another member, so that the member's node learns this node's new address.
 
         Raises:
             `ConfigError`: if a file cannot be read or written.
@@ -164,11 +168,11 @@ class PeriodicTasks:
     async def run_withdrawal_period_checks(self) -> None:
         """Repeatedly mark versions as out of date once the grace period for a consent withdrawal has ended.
 
-        The check runs whenever a policy arrives. It also runs once a minute, but only in the task for the node's first
-        coalition.
+        Each coalition has its own instance of this task, which runs the check whenever a policy arrives. The instance
+        for the node's first coalition also runs the check once a minute.
 
-        This task also fetches the records of versions that partners have marked as out of date, so that `comity uses`
-        and audit reports can list them.
+        The task also fetches the records of versions that partners have marked as out of date, so that `comity uses`
+        and audit reports can list those versions.
         """
         changed = self.service.get_governance_change_event()
         while True:
@@ -197,9 +201,9 @@ class PeriodicTasks:
 
         After each refresh, withdraw this node's undecided intents that can no longer succeed.
 
-        The loop also erases the values that the node stored to show what a policy withheld. Values that are too old are
-        erased every `ERASE_INTERVAL_S` seconds. After a person withdraws consent, all earlier values are erased,
-        because the node can't tell which of them belong to that person.
+        The node stores some data values in order to show users what a policy withheld, and this loop erases them. Every
+        `ERASE_INTERVAL_S` seconds, it erases the values that are too old. After a person withdraws consent, it erases
+        all values stored until then, because the node can't tell which ones belong to that person.
         """
         next_erase_at, last_seen = trio.current_time(), 0
         while True:

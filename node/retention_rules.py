@@ -3,14 +3,14 @@
 The operations are:
 
 - Backup, restore, and pruning. The code for these operations reads the rules in this module.
-- Key renewal (`new_key`), which means `comity key renew`.
-- Withdrawal, in which the node deletes its affected files after a person has withdrawn consent and the grace period has
-  ended.
+- Key renewal with `comity key renew`, which the rules call `new_key`.
+- Withdrawal of consent. Once the grace period for a person's withdrawal has ended, the node deletes the affected files.
 
 Unless a rule says otherwise, key renewal, withdrawal, and pruning leave a file or table unchanged.
 
-`tests/node/maintenance/test_retention_rules.py` compares the rules that no code reads with a node's actual behavior. In
-addition, tests that run whole nodes fail if a node directory contains a file or table that is not listed here.
+Some rules only document behavior, and no code reads them. `tests/node/maintenance/test_retention_rules.py` checks that
+a node really behaves as those rules say. In addition, tests that run whole nodes fail if a node directory contains a
+file or table that is not listed here.
 """
 
 from __future__ import annotations
@@ -74,10 +74,11 @@ class TableRetentionRule:
     Every table is backed up and restored as part of its database.
 
     Attributes:
-        restore: `returns` if the node uses the restored rows. `renewed` if the node doesn't rely on them, because
-            the restored database is only a copy of the original.
-        pruning: Which rows pruning deletes. This is `stays` for none, `unneeded` for those that
-            `node/maintenance/pruning_plan.py` selects, or a SQL condition.
+        restore: What happens to the table's rows after a restore. `returns` means that the node uses them. `renewed`
+            means that the node doesn't rely on them, because they apply to the original database and not to a restored
+            copy.
+        pruning: Which rows pruning deletes. `stays` means none, and `unneeded` means those that
+            `node/maintenance/pruning_plan.py` selects. Any other value is a SQL condition.
         pruned_by: For a large table, the name of a binary key column. The table is pruned one range of keys at a time.
     """
 

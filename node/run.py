@@ -280,10 +280,11 @@ class _Node:
     """A running node, which consists of the components for each coalition and the servers that they share.
 
     Attributes:
-        open_coalition: Builds a coalition's core. It runs on the worker thread.
+        open_coalition: A function that builds the object that manages a coalition's records (`CoalitionCore`). It runs
+            on the worker thread.
         failed: The coalitions that have failed since this process started, each with the reason.
-        _unavailable: The unavailable coalitions, each with its file's modification time. A coalition is retried when
-            its file changes.
+        _unavailable: The unavailable coalitions, each with the modification time of its `coalition.toml`. The node
+            tries to open a coalition again when that file changes.
     """
 
     directory: NodeDirectoryContents
@@ -385,9 +386,9 @@ class _Node:
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Restart the node without a coalition that has failed, if the node has another working coalition.
 
-        The failed coalition is normally the one in which the error was raised. However, one coalition's code can use
-        another coalition's store. For a `StoreError`, the failed coalition is therefore identified by the file path in
-        the error message.
+        Normally, the failed coalition is the one whose task raised the error. A `StoreError` is an exception, because
+        one coalition's task can use another coalition's store. In that case, the file path in the error message
+        identifies the failed coalition.
         """
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):

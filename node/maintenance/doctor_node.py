@@ -344,13 +344,16 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def _get_credential_environment(credential: Any) -> str:
-    """Return the environment that the node uses a credential for: production if it is listed, or else the first."""
+    """Return the environment in which the node uses a credential.
+
+    This is production if the credential lists it. Otherwise, it is the first environment that the credential lists.
+    """
     realms: list[str] = credential["realms"]
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
 
 def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the organization's owner policy refers only to data classes that exist."""
+    """Check that the organization's terms for the use of its data (its owner policy) name only existing classes."""
     if not context.is_responding:
         yield build_skipped_finding("owner_policy", _NODE_REQUIRED_MESSAGE)
         return
@@ -375,10 +378,10 @@ def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
-    """Report by default that no offer, waiver, agreement, or code review is due for renewal.
+    """Return the doctor's default finding, which says that nothing is due for renewal.
 
-    This function doesn't look for expiring items itself. If the node's health status reports one, the doctor shows that
-    report instead of this default finding.
+    The finding covers offers, waivers, agreements, and code reviews. This function doesn't look for expiring items
+    itself. If the node's health status reports one, the doctor shows that report instead of this default finding.
     """
     return [
         build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")

@@ -1,8 +1,8 @@
-"""The doctor's checks of the files in a node directory.
+"""The checks that `comity node doctor` runs on the files in a node directory.
 
-The checks cover permissions, keys, tokens, the card, the coalition file, the certificate, policies, and copies
-published through a wildcard. They report who can read the files, whether the files are valid, and whether they agree
-with each other.
+The checks cover permissions, keys, tokens, the card, `coalition.toml`, the certificate, and policies. They report who
+can read the files, whether the files are valid, and whether the files agree with each other. One more check finds
+assets that were published to partners only because they matched a wildcard pattern.
 """
 
 from __future__ import annotations
@@ -186,9 +186,9 @@ def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
-    """Check the saved `pkcs11:` or `command:` address of an organization key that is stored externally.
+    """Check the saved `pkcs11:` or `command:` address of an organization key that is kept on a signing device.
 
-    The address is optional. The device that it points to is not accessed.
+    It isn't an error if no address is saved. The check never contacts the device.
     """
     recovery_command = f"comity key show ADDRESS --remember --home {home.quoted_path}"
     try:
@@ -350,7 +350,7 @@ def check_membership(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Config) -> bool:
-    """Check whether the organization can't vote on configuration changes because no node has an accepted key."""
+    """Check whether the organization lacks a node key with which it can vote on configuration changes."""
     epoch, member = context.epoch, config.member
     listed_key = get_ballot_key(decode_epoch(file.epochs[-1]), member)
     node_key = context.keys.get(NODE_KEY)
@@ -446,10 +446,14 @@ def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check the active policies for entries that can never match, and for observers that aren't members.
+    """Check the active policies for problems, as part of `comity node doctor`.
 
-    An observer is an organization whose failed checks also count against other members' assets. If a policy requires
-    sealing, also check that this node is able to seal data.
+    The check warns in these cases:
+
+    - A policy entry can never match an asset.
+    - A policy names an observer that isn't a member. An observer is an organization that may report failed checks on
+      other members' assets.
+    - A policy requires sealing, but this node is unable to seal data.
     """
     if context.file is None:
         yield build_skipped_finding("policies", "Requires an established coalition.")
@@ -543,7 +547,7 @@ COALITION_CHECKS: Final = (
 
 
 def check_wildcard_publishing(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn about assets that partners can read only because a wildcard in `publish` matches them."""
+    """Warn about assets that were published to partners only because they match a wildcard in the `publish` list."""
     has_warned = False
     for path in sorted(context.home.wildcard_copies.glob("*.json")):
         try:

@@ -1,7 +1,8 @@
 """Implements `comity renew`, which reissues expiring records on the same terms and sends them to the node.
 
 The running node only reports what is expiring, and the command does the signing. A record that a person signed can be
-renewed only with the same personal key. The organization's records must have been signed with one of its current keys.
+renewed only with the same personal key. A record that the organization signed can be renewed only if its signing key is
+still one of the organization's keys.
 """
 
 from __future__ import annotations
@@ -126,10 +127,11 @@ def _build_key_directory(signing: SigningContext, credential: SignedRecord | Non
 def _find_matching_certificate_expiry(
     item: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
 ) -> int:
-    """Return an expiry time that makes the node's renewed credential expire together with its certificate.
+    """Choose an expiry time that keeps a node's renewed credential in step with the node's certificate.
 
-    This applies if the old credential expires within an hour of one of the node's certificates, and a newer certificate
-    lasts longer. The result is then the newer certificate's expiry time. Otherwise, it is 0.
+    If the old credential and one of the node's certificates expire within an hour of each other, they are treated as a
+    pair. The result is then the expiry time of a newer certificate that lasts longer. Return 0 if there is no such pair
+    or no such newer certificate.
     """
     bodies = [decode_body(record, NodeCertificate) for record in certificates]
     if not any(abs(body.not_after - item.ends) < HOUR_S for body in bodies):
@@ -210,12 +212,13 @@ def deliver_renewals(signing: SigningContext, records: Sequence[SignedRecord], *
 
 
 def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
-    """Renew a delegation, review, or approval with the same personal key that originally signed it.
+    """Renew a record that a person signed, using the same personal key.
 
-    The renewal is signed under the key holder's longest-lasting active credential.
+    The record is a delegated credential, a code review, or an approval. If the person has several active credentials,
+    the renewal is signed under the one that expires last.
 
     Raises:
-        `ConfigError`: if a different key signed the original, or the holder's credential doesn't allow a later expiry.
+        `ConfigError`: if a different key signed the original, or the person's credential doesn't allow a later expiry.
         `NodeError`: if the node doesn't respond, or rejects the record.
     """
     record = parse_signed_record(base64.b64decode(item.record), item.what)

@@ -46,9 +46,9 @@ class UnsignedEpoch:
         return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
     def to_error(self, path: Path, suffix: str = "") -> VerificationError:
-        """Return the error that says that nothing was joined because this epoch lacks signatures.
+        """Build the error saying that `comity coalition join` did nothing because this epoch lacks signatures.
 
-        Use this if the coalition file being joined contains nothing else that is new to the node.
+        Use this when this unsigned epoch is the only new content in the file that the user passed.
         """
         return VerificationError(
             "epoch_unsigned", f"{path}: {self}. Nothing was changed{suffix}. {self.next_steps}"

@@ -5,7 +5,8 @@ chooses to rotate them (see docs/recovery.md).
 
 The command has a second use. When an epoch removes an organization key, the records signed with that key become
 invalid, and `renew_node_keys` can sign them again with a current key. The user must select the records, because a thief
-may have signed some of them. In this case, the node keeps its own key if its certificate is still valid.
+may have signed some of them. Signing records again doesn't replace the node's own key, as long as the node's
+certificate is still valid.
 """
 
 from __future__ import annotations
@@ -79,20 +80,20 @@ class KeyRenewal:
     """The records that a key renewal signed, and what remains to be done.
 
     Attributes:
-        new_key: Whether the node got a new key. This is false if the renewal only reissued the records of a removed
-            organization key.
+        new_key: Whether the node got a new key. This is false if the renewal only replaced records that were signed
+            with a removed organization key.
         reissued: The newly signed replacements for older records, not including the node's certificate.
-        void: The records that a removed organization key had signed and that weren't reissued. They are no longer
-            valid.
+        void: The records that are no longer valid, because they were signed with a removed organization key and weren't
+            reissued.
         revocations: The revocations of the old certificates and of the old keys' credentials.
         running: Whether the node is still running with its old keys.
-        needs_redelegation: The holders of credentials that were delegated from a replaced credential. Whoever delegated
-            to them must do so again.
+        needs_redelegation: The holders whose credentials were delegated from a credential that has now been replaced.
+            Each of them needs a new delegation.
         automation: The hex ID of the replacement for the node's default credential, or an empty string.
         is_transport_key_unknown: Whether the other members have no way to learn the node's new key for network
-            connections. If so, one of them must run `comity coalition join` with this node's coalition file.
-        is_disk_reverted: Whether the node's disk was reverted, in which case the renewal counts as a restore from
-            backup.
+            connections. If so, one member must run `comity coalition join` with this node's `coalition.toml`.
+        is_disk_reverted: Whether the node's disk was reverted to an earlier state. If so, the renewal counts as a
+            restore from backup.
     """
 
     new_key: bool
@@ -262,8 +263,8 @@ def _sign_renewal_records(
 
     Args:
         cards: The node's old and new cards, which list its public keys.
-        active: The organization's unexpired records. Those in `active.void`, whose signing key was removed, are all
-            signed again.
+        active: The organization's unexpired records. `active.void` lists those that were signed with an organization
+            key that has since been removed. All records in that list are signed again.
     """
     card, new_card = cards
     # Whoever stole the newest key may also have the earlier keys, which weren't revoked when they were replaced. An
@@ -368,9 +369,10 @@ def _stage_new_keys(home: NodeDirectory, seeds: Mapping[str, bytes], theft: KeyT
 
 
 def _get_staged_key_path(home: NodeDirectory, name: str, theft: KeyTheft | None) -> Path:
-    """Return the path at which a new key is stored before it replaces the old key.
+    """Return the temporary path at which a new key is stored until it replaces the old key.
 
-    A different path is used after a theft, because the thief may also have a staged key from an earlier renewal.
+    A renewal after a key theft uses a separate path. This keeps it from reusing a key left by an earlier renewal, which
+    the thief may also have.
     """
     return home.get_key_path(f"{name}.next" if theft is None else f"{name}.after-theft")
 
@@ -378,8 +380,8 @@ def _get_staged_key_path(home: NodeDirectory, name: str, theft: KeyTheft | None)
 def _update_retained_ballot_keys(home: NodeDirectory, theft: KeyTheft | None) -> None:
     """Keep a copy of the node's old key, so that the node can still vote on configuration changes (ballots).
 
-    The latest epoch, or a draft of the next one, may still list the old key for that purpose. If the keys were stolen,
-    all such copies are deleted instead.
+    The latest epoch, or a draft of the next one, may still list the old key as the one that casts those votes. If the
+    node's keys were stolen, the function instead deletes every old key that was kept for voting.
     """
     if theft is not None:
         for ballot_key_path in home.list_ballot_key_paths():
@@ -413,8 +415,11 @@ def _install_staged_keys(home: NodeDirectory, names: Sequence[str], theft: KeyTh
 def _classify_active_records(signing: SigningContext, member: str) -> ActiveRecords:
     """Split an organization's unexpired, unrevoked records by whether their signing key is still accepted.
 
-    A record is valid if it was signed under a credential or certificate, or with one of the organization's current
-    keys. It is void if it was signed with an organization key that has since been removed.
+    The result has two groups:
+
+    - `valid`: Records signed with one of the organization's current keys, or with a key that a credential or
+      certificate authorizes.
+    - `void`: Records signed with an organization key that has since been removed.
     """
     file, directory = signing.read_coalition_file(), KeyDirectory()
     for epoch in file.epochs:
@@ -441,9 +446,10 @@ def _classify_active_records(signing: SigningContext, member: str) -> ActiveReco
 
 
 def has_valid_signature(record: SignedRecord, directory: KeyDirectory) -> bool:
-    """Check whether a record was really signed by an organization key in `directory`.
+    """Check that a record has a valid signature from one of the organization keys in a lookup table (`directory`).
 
-    The store can't be trusted, because it may come from a backup that someone else created.
+    Even records from the node's own store need this check, because the store may have been restored from a backup that
+    someone else created.
     """
     try:
         verify_record(record, directory)
@@ -524,8 +530,8 @@ def reissue_record(
 ) -> SignedRecord:
     """Sign a copy of a record with the organization's current key.
 
-    If the record is a credential for one of the node's replaced keys (`old_keys`), the copy is issued to the node's new
-    key (`new_key`) instead.
+    The record may be a credential whose holder is this node. If that credential names one of the node's replaced keys
+    (`old_keys`), the copy names the node's new key (`new_key`) instead.
     """
     body = decode_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT}

@@ -38,9 +38,9 @@ class CoalitionOptions:
         classes: The authority classes (roles) in each member's credential for automated jobs.
         realms: The environments in which those jobs may run.
         consents: Whether each member consents in advance to every use of its data that the rules allow. If not, the
-            member is asked for consent each time. This remains so after partners have joined.
-        owner_rules: A Cedar file of rules that each member sets for the use of its own data. A use needs to satisfy
-            these rules as well as have the member's consent. The file is ignored unless `consents` is set.
+            member is asked for consent each time. The choice still applies after partners join the coalition.
+        owner_rules: A Cedar file of rules that each member sets for the use of its own data. These rules apply in
+            addition to the member's consent. The file is ignored unless `consents` is set.
         days: How long certificates, credentials, and consents are valid.
     """
 

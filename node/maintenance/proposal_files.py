@@ -40,10 +40,10 @@ def get_proposal_path(home: NodeDirectory, draft: bytes) -> Path:
 
 
 def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
-    """Build a coalition file for each proposed next epoch, keyed by the proposal's record ID.
+    """Build a `coalition.toml` for each proposed next epoch, keyed by the proposal's record ID.
 
-    Only proposals that follow the last epoch of the node's current coalition file (`file`) are included. This runs on
-    the worker thread.
+    `file` is the node's current `coalition.toml`. A proposal is included only if it directly follows the last epoch in
+    that file. This runs on the worker thread.
     """
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.epoch_chooser.drafts if draft.verified.body.previous == newest)
@@ -109,7 +109,10 @@ def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile
 
 
 def _merge_with_saved_proposal(saved: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
-    """Return `file` with any additional signatures, records, and addresses from its saved copy."""
+    """Merge the file for a proposed epoch with the copy that was saved earlier, and return the result.
+
+    The saved copy contributes any signatures, records, and addresses that the new file lacks.
+    """
     if saved is None or saved.draft is None or file.draft is None or saved.draft.id != file.draft.id:
         return file
     members = {entry.id: entry for entry in file.members}
@@ -132,7 +135,7 @@ def _try_read_proposal(path: Path) -> CoalitionFile | None:
 
 
 def resume_proposals(core: CoalitionCore, home: NodeDirectory) -> None:
-    """Reload the drafts that an earlier node process saved in the node directory, ignoring obsolete ones."""
+    """Reload the proposed epochs that the node saved in its directory before it restarted, skipping obsolete ones."""
     for path in sorted(home.proposals.glob("*.toml")):
         file = _try_read_proposal(path)
         if file is None or file.draft is None:

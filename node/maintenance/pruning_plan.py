@@ -2,20 +2,21 @@
 
 Only records older than a cutoff date are removed. The following are retained regardless of age:
 
-- Everything that current versions, their predecessors, or records newer than the cutoff depend on. Records that refer
+- The dependencies of current versions, of their predecessors, and of records newer than the cutoff. Records that refer
   to any of these are retained too.
 - Credentials, policies, and other governance records, including revocations and similar objections to other records.
 - Every materialization record, because each version number may be used only once.
 - Code reviews and authorship records that have not expired.
 - Every record of a copy that a partner received.
 - A partition's newest versions, if they are awaiting approval to be copied to a partner.
-- Revoked vouchers, because an audit report needs a voucher to show that it was revoked.
+- Revoked vouchers, so that audit reports can show which vouchers were revoked.
 - Every record showing that someone viewed the rows of an output.
 - Every record of a change to how policies are enforced, such as starting audit mode.
 - The ID of each record in the log.
 - Launch tickets, and the intents submitted under any ticket that can still be used.
 
-Removing old permits, vote requests, and votes can't let anyone reuse them, because they are valid for at most an hour.
+Old permits, vote requests, and votes are safe to remove. They expire within an hour, so nobody can reuse them
+afterward.
 """
 
 from __future__ import annotations
@@ -193,9 +194,11 @@ def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPrunePr
 def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:
     """Yield the IDs of the versions of a partition that pruning must retain, newest first.
 
-    This normally stops after `VALID_VERSIONS_RETAINED` versions, not counting rolled-back or quarantined ones. If any
-    yielded version has had to wait for export approval, it goes back at least `ROLLBACK_DEPTH_MAX` versions. Older
-    versions may then still be waiting, or may include the last approved version.
+    Normally, the newest `VALID_VERSIONS_RETAINED` versions are retained. Rolled-back and quarantined versions don't
+    count toward that number.
+
+    If any retained version has had to wait for export approval, at least `ROLLBACK_DEPTH_MAX` versions are retained.
+    The reason is that an older version may still be waiting, or may be the last one that was approved.
     """
     valid_count, version, seen, has_results = 0, newest, 0, False
     while version and (valid_count < VALID_VERSIONS_RETAINED or (has_results and seen <= ROLLBACK_DEPTH_MAX)):
@@ -226,10 +229,13 @@ def _has_usable_launch_ticket(store: StorePruner, intent: SignedRecord, now: int
 
 
 def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
-    """Check whether pruning must retain a record of the general-purpose kind `observation`.
+    """Check whether pruning must retain an `observation`, a general-purpose kind of signed record.
 
-    The record is retained if it says that a version was copied to a partner, declined for a partner, or viewed by
-    someone. It is also retained if it is an unexpired code review or authorship record.
+    The record is retained if it is any of the following:
+
+    - A record that a version was copied to a partner, or that such a copy was declined.
+    - A record that someone viewed a version.
+    - An unexpired code review or authorship record.
     """
     record = try_decode_record(observation, Observation)
     return record is not None and (

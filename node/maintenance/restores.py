@@ -86,8 +86,8 @@ class RestoreReport:
     Attributes:
         lists: The filter lists that are on hold.
         credentials: The credentials that are on hold.
-        taken_back: The credentials that only this node treats as revoked or suspended, because the signed record of
-            that was lost.
+        taken_back: The credentials whose signed revocation or suspension was lost in the restore. Only this node still
+            treats them as revoked or suspended.
         undone: Messages describing the changes that may have been lost.
         shares: The shares with partners that are on hold.
     """

@@ -41,7 +41,7 @@ class CatalogEntry:
     Attributes:
         family: The category of the code. For example, a `cause` explains a decision, and a `need` says what a deferred
             step is waiting for.
-        effect: For a cause, how it changes the step's outcome. Otherwise empty.
+        effect: For a `cause` code, how the cause changes the step's outcome. Empty for other categories.
         retryable: Whether the blocked step or request may succeed later without changes. `None` if the code blocks
             nothing.
         sentence: A message template with parameters in braces. It is a fragment that is printed after the word
@@ -50,9 +50,9 @@ class CatalogEntry:
         who: Who can fix the problem.
         how: How to fix the problem.
         commands: Commands that help with the fix, with uppercase placeholders.
-        deed: For a need, a one-line template that says how to meet it, with parameters in braces.
+        deed: For a `need` code, a one-line instruction for unblocking the step, with parameters in braces.
         related: Related codes from any category.
-        example: Example values for the template's parameters.
+        example: Example values for the parameters in the message template.
         optional: The parameters that aren't always present.
     """
 

@@ -61,7 +61,10 @@ def convert_cause_to_reason(cause: Cause, rule_messages: Mapping[str, str] = _NO
 
 
 def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
-    """Describe which classes a cause's columns inherited, and from which assets."""
+    """Describe the classes of the columns that a cause refers to, and the upstream assets that they came from.
+
+    For example, the result could be "class personal, inherited from patients".
+    """
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
     phrase = f"class {', '.join(map(escape_inline, classes))}"
     origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)

@@ -35,7 +35,10 @@ def describe_pending_copy(asset: str, *, is_shared: bool) -> str:
 
 
 def suggest_rematerialization(asset: str, state: str) -> str:
-    """Return advice on how to replace a version whose copy is `declined` or `outdated`."""
+    """Return advice on how to produce a new version, because the existing one will never be copied to a partner.
+
+    `state` gives the reason why the copy won't be made, which is either `declined` or `outdated`.
+    """
     if not is_pooled_query_pattern(asset):
         return "Materialize the asset again"
     if is_site_response_asset(asset) and state == "declined":
@@ -87,10 +90,11 @@ def explain_exclusion(
 
     Args:
         member: The partner that was denied the copy.
-        source: The upstream asset whose recipients the owner limited. Empty if this node has lost the owner's recipient
-            lists.
-        is_member: Whether the partner belongs to the owner's coalition. If not, the suggested approval command uses
-            `--to '*'`, because the owner can't name the partner.
+        source: The upstream asset on which the owner placed the limit. Empty if this node has lost its copy of the
+            owner's lists of allowed recipients.
+        is_member: Whether the partner belongs to the owner's coalition. The message suggests a command with which the
+            owner can approve the copy. That command can't name a partner from another coalition, so it then uses
+            `--to '*'`.
     """
     recipient = quote_for_shell(member if is_member else ALL_MEMBERS)
     command = (

@@ -59,8 +59,10 @@ _REVIEWER_TEMPLATES: Final = (" from {member}", " with the {class} authority cla
 def format_cause(code: str, parameters: Parameters) -> str:
     """Return the readable message for a cause code, by filling in the code's template.
 
-    Return an empty string if the code has no template or a required parameter is missing. If the template doesn't
-    mention the asset, any asset, version, and asset check in the parameters are appended in parentheses.
+    Return an empty string if the code has no template or a required parameter is missing.
+
+    Some templates don't mention the asset. For those, the message ends with the asset, version, and asset check in
+    parentheses, to the extent that the parameters include them.
     """
     entry = find_catalog_entry(code, "cause", "node")
     message = _fill_template(entry.sentence, parameters) if entry else ""

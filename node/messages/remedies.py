@@ -24,8 +24,8 @@ def fill_command_placeholders(
 ) -> list[str]:
     """Fill in the placeholders, such as ASSET, in a list of suggested commands.
 
-    Duplicate commands are dropped. So is any command with a placeholder that the node should supply but has no value
-    for.
+    A command is dropped if the node lacks a value for one of the placeholders that it normally fills in. Duplicate
+    commands are dropped too.
 
     Args:
         commands: Commands with uppercase placeholders, as in `causes.json`.
@@ -42,7 +42,8 @@ def _collect_placeholder_values(
 ) -> dict[str, str]:
     """Return the shell-quoted values for the placeholders in suggested commands, such as ASSET and INTENT.
 
-    The result also has the key `--asset`. Its value, the step's output asset, is used for the argument of that option.
+    The result has one special key, `--asset`. Wherever a command has the `--asset` option, this key supplies the
+    option's argument, which is the step's output asset.
     """
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
     outputs = [str(output["asset"]) for output in intent_view.get("assets", ())]

@@ -86,7 +86,10 @@ def describe_validation_error(problem: Exception, value: object = None) -> str:
 
 
 def _describe_path(path: str, value: object) -> str:
-    """Describe a JSON path from the inside out, as in `entry 2 of columns in entry 1 of outputs (released)`."""
+    """Describe a JSON path in words, starting with the innermost element.
+
+    An example is `entry 2 of columns in entry 1 of outputs (released)`, where `released` is the name of that output.
+    """
     parts: list[str] = []
     field = ""
     for segment in _PATH_SEGMENT.finditer(path):

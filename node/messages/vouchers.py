@@ -1,4 +1,7 @@
-"""Describes which quorum vouched for which data, consistently for `why`, `lineage`, `verify`, and reports."""
+"""Formats vouchers for display, stating which quorum endorsed which data.
+
+`comity why`, `comity lineage`, `comity verify`, and reports all use this wording.
+"""
 
 from __future__ import annotations
 

@@ -36,8 +36,8 @@ def ensure_data_secret(home: NodeDirectory) -> None:
 def derive_data_key(home: NodeDirectory, usage: str) -> bytes:
     """Derive a key for one specific use from the node's data secret, a random secret in the node directory.
 
-    `usage` is a string that identifies the use. Examples are the salt of an index of person IDs, or the word
-    `pseudonym` followed by a purpose.
+    `usage` is a string that identifies the use. For a pseudonymization key, it is the word `pseudonym` followed by a
+    purpose. For the key that hashes the person IDs in an index, it is the index's salt.
 
     Raises:
         `ConfigError`: if the secret is missing or corrupted.
@@ -83,8 +83,9 @@ def load_shared_key(
     A key is saved either for a specific coalition or for general use. The general key is the fallback.
 
     Args:
-        coalitions: The IDs of the coalitions whose keys to try: the current coalition and any that it replaced. If
-            omitted, a coalition-specific key is used only if it is the only one for the purpose.
+        coalitions: The IDs of the coalitions whose keys to try: the current coalition and any that it replaced. If this
+            is omitted, the function looks for a coalition-specific key for the purpose, and uses it if there is exactly
+            one.
 
     Raises:
         `ConfigError`: if the key file is corrupted.
@@ -99,7 +100,7 @@ def load_shared_key(
 
 
 def has_only_unscoped_key(home: NodeDirectory, purpose: str) -> bool:
-    """Check whether the node's only shared key for a purpose is a key that is not scoped to any coalition."""
+    """Check whether a purpose has a general shared pseudonymization key, but no key for any specific coalition."""
     return get_shared_key_path(home, purpose).exists() and not any(
         home.keys.glob(f"shared-{purpose}.*.secret")
     )

@@ -243,7 +243,8 @@ def load_signing_identity(
     Args:
         authority: The ID of the node certificate or credential that authorizes the key, or `None` for an organization
             key.
-        coalition: The ID of the coalition's genesis record. Pass `None` only to write a genesis record.
+        coalition: The coalition's ID, which is the ID of the record that created the coalition. Pass `None` only to
+            sign that first record.
 
     Raises:
         `ConfigError`: if the key cannot be read.

@@ -236,7 +236,8 @@ class NodeDirectory:
     def create_subdirectories(self) -> None:
         """Create the node directory's subdirectories, and add `.gitignore` files to hide them from Git.
 
-        If the node directory already contains other files, such as a project, only the subdirectories are ignored.
+        Normally, the whole node directory is hidden. If it already contains other files, such as a project, only the
+        new subdirectories are hidden.
         """
         is_unused, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
         for folder in folders:

@@ -26,10 +26,13 @@ T = TypeVar("T")
 
 
 class StoredStatistics(msgspec.Struct, frozen=True):
-    """The aggregates stored on disk for one version of a site's response or of a pooled query's result.
+    """The aggregates that a node stores on disk for a pooled query.
 
-    For a site's response, `stamp` is a hash that identifies the state of the table that the aggregates were computed
-    from.
+    They belong to one version of either a site's response or the query's combined result.
+
+    Attributes:
+        stamp: For a site's response, a hash that identifies the state of the site's table when the response was
+            computed.
     """
 
     file: AggregatesFile
@@ -44,9 +47,10 @@ def save_offer_details(home: NodeDirectory, offer: bytes, details: OfferRequest)
 
 
 def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
-    """Load the details of the table behind an offer, or return `None` if this node does not have them.
+    """Load the saved location and options of a table that is offered for pooled queries.
 
-    The details are missing if another of the organization's nodes made the offer, or if a restore lost the file.
+    Return `None` if this node doesn't have them. That happens if another of the organization's nodes made the offer, or
+    if the file was lost in a restore from backup.
     """
     return _read_msgpack(home.pooling / f"{offer.hex()}.offer", OfferRequest)
 

@@ -49,9 +49,10 @@ def translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
 
 
 def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
-    """Return a file's contents, and whether other users can access the file or another user owns it.
+    """Return a file's contents, and a flag that is true if the file is not private.
 
-    Both come from the same open file descriptor, so the file cannot be swapped in between.
+    A file is not private if another user owns it or can access it. The contents and the flag come from the same open
+    file descriptor, so the file cannot be swapped between the read and the check.
 
     Raises:
         `ConfigError`: if the file is missing, unreadable, larger than `bytes_max`, or not a regular file.

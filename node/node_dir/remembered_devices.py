@@ -60,9 +60,12 @@ def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDe
 
 
 def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
-    """Save the `pkcs11:` or `command:` address of a key that the user provided, and mark it as confirmed.
+    """Save the `pkcs11:` or `command:` address of an external key, so that later commands can use it.
 
-    During a restore, the node directory is in a temporary location. Pass its final location as `place`.
+    The user supplied the address, so it is also marked as confirmed, and commands won't prompt before using it.
+
+    Args:
+        place: The node directory's final location, if `home` is only a temporary location during a restore from backup.
     """
     entry = RememberedDevice(device.public_key, device.address, str(device.folder))
     entries = load_remembered_devices(home) | {entry.key: entry}

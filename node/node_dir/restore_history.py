@@ -27,10 +27,10 @@ _RESTORES_SCHEMA: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_l
 
 
 def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
-    """Return all restores from backup that led to this node directory, oldest first.
+    """Return the history of this node directory's restores from backup, oldest first.
 
-    If the history file is corrupted, the result is a single restore that the operator hasn't confirmed yet. That
-    restore is dated at the time of the corruption, and its backup's age is unknown.
+    If the history file is corrupted, the function assumes a single restore that the operator hasn't confirmed yet. The
+    assumed restore is dated at the time of the corruption, and the age of its backup is unknown.
     """
     path = home.path / RESTORES_FILE
     try:
@@ -71,10 +71,10 @@ def format_renew_command(home: NodeDirectory) -> str:
 
 
 def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
-    """Let a coalition see the node's past restores from backup, which are listed in `restored.json`.
+    """Give a coalition's in-memory state access to the node's history of restores from backup (`restored.json`).
 
-    Nothing is done if the file doesn't exist. It can't become relevant while the node runs, because it is only ever
-    created together with a new node key.
+    Nothing is done if the file doesn't exist. There is no need to check again while the node runs, because the file is
+    only ever created together with a new node key.
     """
     if read_restores(home):
         restored.read_restores, restored.confirm_command = (
@@ -84,9 +84,10 @@ def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
 
 
 def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
-    """Return a message for each relevant restore from backup, describing the changes that it may have undone.
+    """Return a message for each restore from backup, describing the changes that the restore may have undone.
 
-    A restore is omitted only if the operator had confirmed it before the time `since`.
+    After a restore, the operator confirms that the node's filter lists and credentials are up to date. Restores that
+    were confirmed before the time `since` are omitted.
     """
     restores = read_restores(home)
     messages: list[str] = []

@@ -76,13 +76,14 @@ def read_current_sealing_secret(home: NodeDirectory) -> bytes:
 
 
 def build_sealing_backup_files(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
-    """Return the contents of all sealing secret files for a backup, keyed by path within the node directory.
+    """Return the files that a backup needs for the secrets that encrypt sealed versions.
 
-    A newly generated secret is included if `renew` is true or the node has never had a secret.
+    The result maps each path within the node directory to the file's contents. A newly generated secret is included if
+    `renew` is true or the node has never had a secret.
 
     Raises:
-        `ConfigError`: if a secret is missing or corrupted, because a backup without that secret could replace the last
-            backup that has it.
+        `ConfigError`: if a secret is missing or corrupted. Otherwise, the incomplete backup could overwrite the last
+            backup that still has the secret.
     """
     listed_ids = _read_secret_ids(home)
     stored_secrets = {

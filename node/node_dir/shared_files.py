@@ -43,7 +43,9 @@ _HASH_CHUNK_BYTES: Final = 1_048_576
 class Upload:
     """Identifies a file that a running step is uploading to its node for sharing.
 
-    `generation` is the version number. `start` is the ID of the record that the step began work on the version.
+    Attributes:
+        generation: The version number.
+        start: The ID of the record that the node signed when the step began work on the version.
     """
 
     asset: str
@@ -160,7 +162,10 @@ class SharedFileStore:
                 file.truncate()
 
     def _reserve_quota(self, partial_path: Path, extra_bytes: int) -> None:
-        """Count additional bytes against the quota, first deleting files from earlier attempts if space is short."""
+        """Reserve space for an upload within the disk quota for shared files.
+
+        If space is short, the files left by earlier attempts at the upload are deleted first.
+        """
         if self._used_bytes is None:
             self._used_bytes = self.compute_folder_size(self._root)
         if self._used_bytes + extra_bytes > self._bytes_max:
@@ -257,7 +262,10 @@ def _build_transfer_error(reason: str) -> RequestRefusedError:
 
 
 def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
-    """Return the digest stored in a sealed file, or `""` if the file was not sealed with this upload's key."""
+    """Return the content digest stored in an uploaded, sealed file.
+
+    Return `""` if the file was not sealed with the key for the version that is being uploaded.
+    """
     first = file.read(sealing.SEALED_HEADER_BYTES_MAX)
     if not first.startswith(sealing.MAGIC):
         return ""

@@ -197,7 +197,7 @@ class SigningDevice:
     def _run_subprocess(self, args: list[str], source: IO[bytes] | bytes) -> bytes:
         """Run a program without a shell, and return its standard output.
 
-        If `source` is bytes, it is passed through a pipe and never written to a file.
+        `source` is the program's standard input. Bytes are passed through a pipe, so they are never written to a file.
         """
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
             try:

@@ -33,10 +33,12 @@ from comity.protocol.serialization.identifiers import sha256
 
 
 def compute_index_salt(start: str, partition: str) -> str:
-    """Compute the salt for hashing the person IDs in a version.
+    """Compute a salt, unique to one version, for hashing the person IDs in that version.
 
-    The salt is derived from the partition and from `start`, the ID of the record that work on the version began. It is
-    therefore unique to the version, although a filter list reuses its salt for later versions.
+    The salt is derived from the partition key and from `start`. `start` is the ID of the record that the node signed
+    when work on the version began.
+
+    Later versions of a filter list don't use their own salts. They reuse the previous version's salt instead.
     """
     return sha256(parse_hex_id(start, "start") + partition.encode()).hex()
 
@@ -107,11 +109,11 @@ def require_index_uploaded(home: NodeDirectory, digest: str, salts: Collection[s
 def search_subject_index(
     home: NodeDirectory, digest: bytes, subject: str
 ) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
-    """Search an index of person IDs for one person.
+    """Check whether a person's ID is in the index of the people in a version.
 
     Returns:
-        The name of the indexed column and whether the person was found, or a code that explains why the index cannot be
-            searched.
+        A pair of the indexed column's name and whether the ID was found. If the index cannot be searched, the result is
+            instead a code that gives the reason.
     """
     try:
         with (

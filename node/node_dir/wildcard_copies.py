@@ -1,4 +1,4 @@
-"""Defines how the node tracks assets that were copied to partners only because they matched a wildcard."""
+"""Defines the marker file for an asset that was copied to partners only because it matched a wildcard pattern."""
 
 from __future__ import annotations
 

@@ -103,8 +103,8 @@ class ChangeWatcher:
         """Wait up to `timeout_s` seconds for a change, and return whether there was one.
 
         Args:
-            changed: The watcher's `changed` event, read before the caller last checked the state. A change that
-                happened since then ends the wait immediately.
+            changed: The event to wait on. Get it from the watcher's `changed` attribute before you read the state that
+                you are watching. A change between that read and this call then ends the wait immediately.
         """
         with trio.move_on_after(timeout_s):
             await changed.wait()

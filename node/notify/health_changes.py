@@ -1,4 +1,4 @@
-"""Decides when to notify the webhook about the node's health, which is when its persistent problems change."""
+"""Detects changes in a node's persistent health problems, so that the webhook can be notified."""
 
 from __future__ import annotations
 

@@ -51,7 +51,10 @@ class OutboxPosition:
 
 
 def _get_or_create_outbox(core: CoalitionCore) -> LineageOutboxRow:
-    """Return a coalition's outbox. A newly created outbox starts at the end of the log, skipping older records."""
+    """Return a coalition's outbox, the database row that tracks which OpenLineage events have been sent.
+
+    A newly created outbox starts at the end of the node's log, so no events are sent for older records.
+    """
     outbox = core.store.find(LineageOutboxRow, core.coalition)
     if outbox is None:
         outbox = LineageOutboxRow(
@@ -111,9 +114,9 @@ def find_dataset_location(
 def save_dataset_locations(
     core: CoalitionCore, request: MaterializationRequest, response: MaterializationResponse
 ) -> None:
-    """Save the dataset locations of newly recorded versions.
+    """Save where newly recorded versions were written, so that OpenLineage events can name their datasets.
 
-    The locations for all coalitions are kept in the first coalition's store.
+    If the node is in several coalitions, all locations are kept in the database of its first coalition.
     """
     first = core.coalitions.first
     with first.store.open_batch():

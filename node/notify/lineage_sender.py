@@ -52,7 +52,10 @@ class LineageSender:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Send events until canceled. The task reports that it has started once the outbox exists."""
+        """Send OpenLineage events until canceled.
+
+        The task signals through `task_status` that it has started, as soon as the queue of unsent events exists.
+        """
         core, call = self._service.core, self._service.call
         sent = await call(outbox.get_sent_position, core)
         task_status.started()

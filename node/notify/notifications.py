@@ -71,8 +71,8 @@ class NotificationSnapshot:
         refused: This organization's refused intents.
         voting: The intents that are being voted on. There is nothing new to report about them.
         settled: A summary of each intent that was reported as waiting and has since been decided or has ended.
-        approved: The intents that were reported as waiting, have since been approved by this organization, and are not
-            decided yet.
+        approved: The intents that this organization has approved since they were reported as waiting. Only undecided
+            intents are included.
         invalid: This organization's invalidated, rolled-back, or tainted versions, each with its status.
         newly_invalid: The entries of `invalid` that are new since the last snapshot, up to a limit. Each has a summary
             of the intent that produced the version.
@@ -139,9 +139,10 @@ def capture_snapshot(
 
 
 def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
-    """Return a summary of the intent that produced an invalid version, with the version's details added.
+    """Build the webhook's description of an invalidated, rolled-back, or tainted version.
 
-    Return `None` if there is nothing to report.
+    It combines a summary of the intent that produced the version with the version's own details. Return `None` if there
+    is nothing to report.
     """
     record = core.record_set.get(version, MaterializationRecord)
     version_view = describe_invalidated_version(core, record) if record is not None else None
@@ -152,7 +153,10 @@ def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
 
 
 def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
-    """Return the causes in the intent summary `row` or, if it has none, the causes from the intent's decision."""
+    """Return the causes to include in a notification about an intent.
+
+    They come from the intent's summary (`row`) if it lists any, and otherwise from the decision on the intent.
+    """
     return (
         row["causes"]
         if "causes" in row
@@ -269,10 +273,10 @@ class IntentChangeDetector:
 
 
 def create_change_detector(core: CoalitionCore) -> IntentChangeDetector:
-    """Return an `IntentChangeDetector` whose baseline is the current state.
+    """Create the detector that finds webhook events, using the node's current state as its starting point.
 
-    A starting node calls this before any waiting intent can be decided. If the baseline were taken later, some intents
-    would already be decided and their outcomes would never be reported.
+    The node calls this at startup, before any waiting intent can be decided. With a later starting point, some intents
+    would already be decided, and their outcomes would never be reported.
     """
     baseline = capture_snapshot(core, ())
     return IntentChangeDetector(
@@ -338,9 +342,10 @@ class Notifier:
             webhook.enqueue(self._build_health_message(persistent), self.config.member)
 
     def _build_health_message(self, problems: list[HealthProblem]) -> Json:
-        """Build the payload of a `health` event.
+        """Build the webhook payload that reports the node's health problems (a `health` event).
 
-        The payload also has all the fields of the other events, so that receivers need no special handling.
+        The payload also includes every field that the other event types have, so that receivers can parse all events in
+        the same way.
         """
         core, member = self.service.core, self.config.member
         row: dict[str, Json] = dict.fromkeys(

@@ -140,7 +140,7 @@ class Webhook:
         self._has_items = trio.Event()
 
     def enqueue(self, value: Any, member: str = "") -> None:
-        """Queue a notification about a request from `member`, without blocking."""
+        """Queue a webhook notification without blocking. `member` is the member whose request it is about."""
         if len(self._queue) >= QUEUE_MAX:
             members = [queued_member for queued_member, _ in self._queue]
             del self._queue[members.index(Counter(members).most_common(1)[0][0])]

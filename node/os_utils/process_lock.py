@@ -21,7 +21,8 @@ _locked_descriptors: Final[list[int]] = []
 def acquire_process_lock(file: Path) -> None:
     """Lock a node directory's `LOCK_FILE` until this process exits, to signal that a node is running.
 
-    The lock is shared, so it does not prevent a second process from running. The lock on the store does that.
+    This is a shared lock, so it does not stop a second node process from starting. A separate lock on the node's store
+    prevents that.
 
     Raises:
         OSError: if the file cannot be written.

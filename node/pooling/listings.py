@@ -81,7 +81,7 @@ def _build_offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
 
 
 def describe_job_failure(result: JobResult) -> str:
-    """Describe why a runner job failed, including private details meant only for the site's own staff."""
+    """Describe why a site's subprocess for pooled queries failed, including details meant only for the site's staff."""
     return join_sentences(result.message, result.private)
 
 

@@ -1,6 +1,7 @@
-"""Validates, signs, and withdraws offers for `comity offer`, and finds their data and response history.
+"""Validates, signs, and withdraws a site's offers of tables for pooled queries (`comity offer`).
 
-These functions run on the worker thread.
+The module also locates each offer's data, and its history of the responses that the site has sent. These functions run
+on the worker thread.
 """
 
 from __future__ import annotations
@@ -78,12 +79,13 @@ def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest)
     """Validate a request to offer a table for pooled queries, and build the offer without signing it.
 
     Returns:
-        The offer, and whether it needs a new response history. That history tracks the responses that the site has
-            sent, in order to protect small groups.
+        The offer, and whether a new response history must be created for it. A response history tracks the responses
+            that the site has sent, in order to protect small groups.
 
     Raises:
-        `RequestRefusedError`: if the requested limits are less strict than the coalition's definition of the table.
-            Also raised if the request names a member or an authority class that the coalition doesn't have.
+        `RequestRefusedError`: if the request sets a lower minimum group size or a higher daily query limit than the
+            coalition's definition of the table. Also raised if the request names a member or an authority class that
+            the coalition doesn't have.
     """
     terms = get_current_pool_tables(core.record_set)[request.table]
     classes = [entry.name for entry in require_governance(core).taxonomy.classes]
@@ -135,9 +137,11 @@ def _find_existing_history_id(
 ) -> bytes | None:
     """Return the ID of the response history that a new offer must continue, or `None` if there is none.
 
-    A response history tracks the responses that a site has sent, in order to protect small groups. It carries over from
-    earlier offers of the same table, and from offers of the same data in any coalition. Withdrawing an offer doesn't
-    discard its history.
+    A response history tracks the responses to pooled queries that a site has sent, in order to protect small groups. A
+    new offer inherits the history of an earlier offer, even a withdrawn one, in either of these cases:
+
+    - Both offers use the same table name in the same coalition.
+    - Both offers use the same file or asset, in any coalition.
     """
     history_ids: set[bytes] = set()
     for offer in (

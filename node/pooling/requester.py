@@ -140,8 +140,8 @@ async def fetch_site_response(
 ) -> CollectResponse:
     """Request a site's response to a pooled query.
 
-    The file with the response's aggregates is returned only if the caller is a permitted step whose intent lists the
-    response as an input.
+    The result includes the file of aggregates only if the caller is a step with a permit. That step's intent must also
+    list the site's response as an input.
     """
     core, epoch = service.core, await service.call(lambda: service.core.record_set.epoch)
     offline = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})
@@ -241,7 +241,11 @@ def _accept_site_response(
 def save_pooled_result(
     core: CoalitionCore, home: NodeDirectory, request: PooledResultRequest
 ) -> tuple[CoalitionCore, VersionRecord]:
-    """Save the file of a pooled query's result, and return the query's coalition and the result's record in it."""
+    """Save the file that contains a pooled query's combined result.
+
+    Returns:
+        The coalition in which the query was made, and that coalition's materialization record for the result.
+    """
     version = parse_hex_id(request.version, "version")
     core = core.coalitions.find_core_with_record(version, core)
     for coalition, counterpart in list_records_across_coalitions(core, get_version_record(core, version)):

@@ -118,9 +118,10 @@ class Site:
         return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
     async def update_offer(self, service: CoalitionService, request: OfferChangeRequest) -> OwnOffer:
-        """Withdraw the offer of a table, or reset the offer's history of sent responses (`--accept-loss`).
+        """Withdraw a table's offer for pooled queries, or reset the history of the responses sent from that table.
 
-        A reset is allowed only if the history is lost, is full, or no longer matches the table.
+        The operator requests a reset with `--accept-loss`. A reset is allowed only if the history is lost, is full, or
+        no longer matches the table.
 
         Raises:
             `RequestRefusedError`: `offer_refused`.
@@ -243,8 +244,10 @@ class Site:
     ) -> ResponseStatus:
         """Compute a new response to a pooled query if necessary, and return the response's status.
 
-        Set `will_send` if the response is about to be sent. A response that is ready is then checked once more for
-        conflicts with responses sent earlier, and is added to the site's history of sent responses.
+        Args:
+            will_send: Whether the caller is about to send the response. If so, the site checks once more that the
+                response is safe to send, given the responses that it sent earlier. It then adds the response to its
+                history of sent responses.
         """
         async with self._lock:
             try:
@@ -307,9 +310,10 @@ class Site:
     async def _add_to_history(
         self, service: CoalitionService, query: QuestionRecord, response: VersionRecord
     ) -> bool:
-        """Check a response for conflicts with those that the site sent earlier, and add it to the site's history.
+        """Add a pooled query response to the site's history of sent responses, if it is still safe to send.
 
-        Return `False` if the response must be recomputed instead.
+        Return `False` if the response must be recomputed instead, for example because it conflicts with a response that
+        the site has already sent.
         """
         offer = await service.call(offers.find_own_offer, service.core, query.body.table)
         stored = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, response.id)

@@ -102,18 +102,19 @@ def get_response_status(core: CoalitionCore, home: NodeDirectory, query: Questio
 def plan_response(
     core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, pooled: bytes | None, *, conflicts: bool
 ) -> ResponseStatus | SiteResponseJob:
-    """Return a job that computes a new response to a pooled query, or the current status if none is needed.
+    """Return a job that computes a site's new response to a pooled query, or the current status if none is needed.
 
     A new response is needed in any of these cases:
 
     - No existing version of the response can be sent.
-    - The newest version conflicts with a response to another query.
+    - The response's newest version is no longer safe to send, because of a response to another query.
     - An approver has allowed the site to send aggregates that the newest version withheld.
     - The underlying data has changed.
 
     Args:
-        pooled: The version of the response that the requester has already combined into a result.
-        conflicts: Whether the newest version conflicts with a response that the site sent after computing that version.
+        pooled: The ID of the version that the requester has already combined with other sites' responses.
+        conflicts: Whether the newest version became unsafe to send after it was computed, because the site has since
+            sent another response.
 
     Raises:
         `RequestRefusedError`: if the offered data can't be read.
@@ -201,8 +202,8 @@ def build_history_replay_jobs(
 ) -> list[RebuildHistoryJob]:
     """Return the jobs that rebuild a site's history of sent responses by replaying past pooled queries.
 
-    `memory` is the history's ID. Several active offers, even in different coalitions, can share one history, and each
-    gets its own job.
+    `memory` is the ID of the history to rebuild. Several active offers can share one history, even across coalitions,
+    so the result has one job per offer.
     """
     jobs: list[RebuildHistoryJob] = []
     for coalition in core.coalitions:
@@ -235,9 +236,10 @@ def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[Vers
 def release_response(
     core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, response: VersionRecord
 ) -> SiteResponseFrame:
-    """Check that a response may be sent to its requester, record the copy, and return the reply.
+    """Check that a site may send its response to a pooled query, and return the message for the requester.
 
-    The response's aggregates must already be in the site's response history.
+    If the response may be sent, the node records that the requester received a copy. The caller must already have added
+    the response to the site's history of sent responses.
     """
     stored = pool_files.load_statistics(home, response.id)
     if stored is None:

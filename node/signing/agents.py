@@ -83,9 +83,10 @@ class AgentController:
         return self.signing.with_coalition(bytes.fromhex(row["coalition"]))
 
     def find_suspending_identity(self, row: AgentCredential) -> SigningIdentity | None:
-        """Return the signing identity that may suspend an agent's credential.
+        """Return the identity with which this controller may sign a suspension of an agent's credential.
 
-        Return `None` if the delegator's key isn't in the credential's delegation chain.
+        If the controller acts for a person, the agent's credential must have been delegated from that person's key,
+        directly or indirectly. Otherwise, the result is `None`.
         """
         coalition, parent_id = bytes.fromhex(row["coalition"]), row["under"]
         if self._delegator is None:
@@ -113,10 +114,11 @@ class AgentController:
 
         The suspension ends at the time `until`. By default, it lasts until the credential expires.
 
+        Voters honor only a limited number of suspensions per credential. A temporary suspension is therefore refused if
+        a later suspension would exceed that limit.
+
         Raises:
-            `ConfigError`: if the signing key may not suspend the credential. Voters honor only a limited number of
-                suspensions per credential, so a temporary suspension is also refused if it would leave no room for
-                another.
+            `ConfigError`: if the signing key may not suspend the credential, or a temporary suspension is refused.
         """
         if until and row["suspensions"] >= ADVERSE_PER_SUBJECT_MAX - 2:
             raise ConfigError(
@@ -169,9 +171,10 @@ class AgentController:
         return signed
 
     def _validate_limits(self, limits: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
-        """Return the limits with fully qualified asset patterns, after checking them against the credentials.
+        """Check that the new limits requested for an agent don't exceed what its existing credentials allow.
 
-        A pattern, purpose, or limit that none of the credentials allows is rejected.
+        Each requested asset pattern, purpose, and numeric limit must be allowed by at least one credential. Return the
+        limits with their asset patterns fully qualified.
         """
         member, domains = rows[0]["member"], self.signing.read_member_domains()
         reads = [
@@ -226,9 +229,10 @@ class AgentController:
             return False
 
     def _resolve_issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
-        """Return the identity that must issue a replacement credential, and the credential's adjusted body.
+        """Determine who must sign the replacement for an agent's credential, and adjust its validity period.
 
-        The body's validity period is clamped to that of the issuer's own credential.
+        The replacement can't be valid for longer than the signer's own credential. Return the signer's identity and the
+        adjusted credential contents.
         """
         coalition, signing = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
         if not row["under"]:

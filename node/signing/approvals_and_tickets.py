@@ -40,7 +40,7 @@ BEFORE_S: Final = CLOCK_SKEW_S
 
 
 def step_form(file: Path | None, words: step_options.StepOptions) -> StepRequest:
-    """Call `build_step_request`, with the function and parameter names of earlier releases."""
+    """Build a step's request. This is a backward-compatible wrapper around `build_step_request`."""
     return step_options.build_step_request(file, words)
 
 
@@ -63,9 +63,10 @@ def build_intent_for_display(
     *,
     said: IntentDetails | None = None,
 ) -> IntentDetails:
-    """Return the details of an intent to show to an approver, taking signed fields from the signed record.
+    """Return the details of an intent to show to an approver.
 
-    The node's description of the intent (`details`) supplies the remaining fields.
+    Every field that is in the intent's signed record is taken from that record. The remaining fields come from
+    `details`, the node's description of the intent.
 
     Args:
         said: an alias for `details`, for programs written before Comity 0.4.0.

@@ -1,7 +1,8 @@
-"""Implements `comity code review`, `author`, and `show`: finds code, and signs or withdraws statements on it.
+"""Implements `comity code review`, `comity code author`, and `comity code show`.
 
-A statement is a signed record saying that someone reviewed or authored the code. A signature covers only digests that
-were computed locally, either from a checkout or from the SQL that is displayed to the signer.
+The module finds an asset's code, and signs or withdraws records saying that someone reviewed or authored it. These
+records are called statements. The signer signs only digests that were computed on their own machine, either from a
+checkout or from the SQL that is displayed to them.
 
 Spec: docs/spec/reviews.md.
 """
@@ -100,12 +101,12 @@ class StatementOptions:
 
 @dataclass(frozen=True, slots=True)
 class AssetSource:
-    """One candidate for the source code that produces an asset.
+    """The source code that may produce an asset. A checkout can contain several such candidates for one asset.
 
     Attributes:
         pattern: the asset pattern that a review or authorship record for this code will apply to.
-        code_details: what the node knows about this code. If no node is available, this contains only the asset, the
-            digest, and the files.
+        code_details: what the node knows about this code. If no node is available, this contains only the asset's name,
+            the code's digest, and the list of source files.
         intent: if the code is an agent's SQL, the intent that would run it.
         coalition: the name of the coalition, if the node directory has several.
     """
@@ -135,12 +136,13 @@ class SigningPlan:
 def build_forge_parameters(
     authors: Sequence[str], reviewers: Sequence[str], revision: str
 ) -> dict[str, Parameter]:
-    """Build the statement parameters with which CI reports a review from its code hosting platform (forge).
+    """Build the fields of a record in which CI reports a code review done on a hosting platform (a forge).
 
     The names of authors and reviewers are personal data, so only their counts are included.
 
     Raises:
-        ConfigError: if the authors or a valid revision are missing, or no reviewer is someone other than an author.
+        ConfigError: if no authors are given, the revision is missing or invalid, or nobody but the authors reviewed the
+            code.
     """
     if not (authors or reviewers or revision):
         return {}
@@ -297,9 +299,9 @@ def _build_command_source(selection: CodeSelection) -> CheckoutSource:
 def _fetch_code_details(
     signing: SigningContext, asset_sources: Sequence[AssetSource], request: CodeRequest, *, keep: bool = False
 ) -> list[AssetSource]:
-    """Ask the node what it knows about each piece of code found in a checkout, and attach its answers.
+    """Add the node's information about each piece of code that was found in a checkout.
 
-    The queries are sent in batches, which leaves the node time for other work.
+    The node is queried in batches, which leaves it time for other work.
     """
     client = signing.create_operator_client() if keep else signing.create_reader_client()
     coalition = signing.read_coalition_file().name if signing.home.has_multiple_coalitions else ""
@@ -342,8 +344,8 @@ def _fetch_intent_sources(
 ) -> list[AssetSource]:
     """Fetch the node's details about the code that an intent refers to.
 
-    The results include a digest that can be signed only if the code is an agent's SQL. That digest is computed locally,
-    from the SQL text that is shown to the signer.
+    If the code is an agent's SQL, each result also includes the digest for a reviewer to sign. That digest is computed
+    locally, from the SQL text that is shown to the reviewer. For any other code, the digest is empty.
     """
     sql = intent_details.get("statement")
     digest = compute_sql_source_digest(SqlStatement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
@@ -395,10 +397,10 @@ def find_sources_to_show(signing: SigningContext, selection: CodeSelection) -> l
 def build_signing_plan(
     signing: SigningContext, selection: CodeSelection, options: StatementOptions
 ) -> SigningPlan:
-    """Determine which code to sign a review or authorship record for, in each coalition.
+    """Plan which code review or authorship records to sign in each coalition, and check that they would be valid.
 
-    This also checks that the records would be valid. With `--out` and no node directory, only the signer's credential
-    is checked.
+    If the record is to be written to a file (`--out`) and there is no node directory, only the signer's credential is
+    checked.
 
     Raises:
         ConfigError: if the requested records would not be valid.
@@ -552,10 +554,11 @@ def _collect_authors(asset_source: AssetSource, options: StatementOptions) -> fr
 def sign_and_deliver_statements(
     plan: SigningPlan, options: StatementOptions
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Sign and deliver the code review or authorship statements in a plan.
+    """Sign the planned code review or authorship records, and publish them or write them to a file.
 
     Returns:
-        The delivery result for each record, and any reasons that the node gives for why the statements have no effect.
+        Two lists. The first has the delivery result for each record. The second has the node's explanations for any
+            records that have no effect.
 
     Raises:
         ConfigError: if the code has too many authors, or `--out` would have to write several records.

@@ -230,10 +230,11 @@ class SigningContext:
         return frozenset(domain for member in members for domain in member.namespaces)
 
     def read_disclosable_domains(self) -> frozenset[str]:
-        """Return the member domains that an asset wildcard may expand to in a record for the selected coalition.
+        """Return the member domains that may be named in a record for the selected coalition.
 
-        If the selected coalition includes partners, only the domains of its own members are returned. This keeps the
-        record from revealing who is in the node's other coalitions.
+        A wildcard in an asset pattern is expanded to these domains. If the selected coalition includes partners, only
+        the domains of its own members are returned. This keeps the record from revealing who is in the node's other
+        coalitions.
         """
         from comity.node.coalition.asset_coverage import load_coverage
 
@@ -439,7 +440,7 @@ class SigningContext:
     def wait_for_node_startup(self) -> None:
         """If the node is starting, wait until it accepts connections or exits.
 
-        A starting node may have read its files before the caller changed them.
+        Call this after changing the node's files, because a node that is still starting may have read the old contents.
 
         Raises:
             NodeStartingError: if the node is still starting after `STARTUP_TIMEOUT_S` seconds.
@@ -480,7 +481,9 @@ class SigningContext:
         return self._create_client("reader")
 
     def create_operator_client(self) -> NodeClient:
-        """Create a node client with the `operator` role, first restarting a local node if `resumes` is set.
+        """Create a client for the node's API that has the `operator` role.
+
+        If this context's `resumes` attribute is set, a stopped local node is restarted first.
 
         Raises:
             ConfigError: if the node directory has no token, or its local node fails to start.
@@ -492,7 +495,7 @@ class SigningContext:
         return self._create_client("operator")
 
     def create_bridge_client(self) -> NodeClient:
-        """Create a node client with the `bridge` role.
+        """Create a client for the node's API that has the `bridge` role, which pipeline integrations use.
 
         Raises:
             ConfigError: if the node directory has no token.
