@@ -113,9 +113,9 @@ def estimate_count(cell: PooledCell | None) -> Estimate:
 
 
 def bound_counts_by_total(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
-    """Tighten the upper bounds of the counts of disjoint sets of rows that are part of `total`.
+    """Lower the upper bounds of several estimated row counts, given that they are all part of the count `total`.
 
-    Each count can be at most the total minus the other counts.
+    No row belongs to more than one of the counts. Each count can therefore be at most the total minus the other counts.
 
     Raises:
         `DecodeError`: if the counts add up to more than the total.
@@ -133,9 +133,10 @@ def bound_counts_by_total(total: Estimate, counts: Sequence[Estimate]) -> list[E
 def _parse_table_one_plan(
     terms: TableTerms, pooled: PooledResult
 ) -> tuple[tuple[GroupExpression, ...], list[Column]]:
-    """Return the grouping expression and the summarized columns of a Table 1 query plan.
+    """Read from a Table 1's query plan what the table is grouped by and which columns it summarizes.
 
-    Raise `DecodeError` if the plan contains any other aggregate, so that the table always shows everything in the plan.
+    Return the grouping expression and the columns. Raise `DecodeError` if the plan computes anything that a Table 1
+    doesn't display, so that no part of the plan goes unshown.
     """
     plans = [part.plan for part in pooled.parts]
     parts = [(plan.groups, plan.figures) for plan in plans]
@@ -159,10 +160,11 @@ def _parse_table_one_plan(
 class TableOne:
     """The descriptive statistics (Table 1) that are derived from a pooled query's result.
 
-    `groups` lists the groups of people that the table compares. The first is `()`, which represents all rows.
+    `groups` lists the groups of people that are compared. The first is `()`, which represents all rows.
 
-    The table includes every group and every category (level) that the table definition lists, even if no site reported
-    it. If that would exceed `CELLS_MAX` cells, only the reported ones are included, and `has_all_levels` is false.
+    The policy can list the possible values of the queried columns. Every listed value normally appears as a group or a
+    category, even if no site reported it. If that would exceed `CELLS_MAX` cells, only the reported values appear, and
+    `has_all_levels` is false.
 
     Raises:
         `DecodeError`: if the query is not a Table 1 query, or if the counts contradict each other.
@@ -203,9 +205,10 @@ class TableOne:
         ]
 
     def _add_listed_levels(self, by_key: Column | None) -> bool:
-        """Sort all key values and groups, and add those that the table definition lists but no site reported.
+        """Add the categories and groups that the policy lists but no site reported, and sort all of them.
 
-        Return whether the additions fit within `CELLS_MAX`. If they don't fit, nothing is added.
+        Return whether the Table 1 stays within `CELLS_MAX` cells with these additions. If it wouldn't, nothing is
+        added.
         """
         keys = {column: group for column in self.columns for group in get_column_grouping(column)[0]}
         listed = {column.name: list_levels(column, group) for column, group in keys.items()}
@@ -231,9 +234,10 @@ class TableOne:
         return self._unreported_count if cell is None else estimate_count(cell)
 
     def _attribute_to_all_sites(self, count: Estimate) -> Estimate:
-        """Mark a count as based on all queried sites, if the count has an upper bound.
+        """Mark an estimated count as covering all queried sites, provided that the estimate has an upper bound.
 
-        A bounded count already allows for the rows at any site that withheld its own count.
+        This is valid even if some sites withheld their counts, because the upper bound already allows for those sites'
+        rows.
         """
         return count if count.high is None else count._replace(sites=self.site_count)
 

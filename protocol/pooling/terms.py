@@ -1,7 +1,7 @@
 """Defines the terms that a policy sets for pooled queries on a table.
 
-The terms, also called the table definition, include the table's keys and measures, the minimum group size, and the
-members that may query it.
+These terms are also called the table definition. They include the columns that queries may group by (keys) or sum
+(measures), the minimum group size, and the members that may query the table.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ _SQL_TYPES: Final = {
 
 
 class Column(CanonicalStruct, frozen=True):
-    """A column that pooled queries can use, either to group and filter rows or to compute sums.
+    """A column that pooled queries can use, either to group and filter rows (a key) or to compute sums (a measure).
 
     Attributes:
         key: whether queries can group and filter by the column.
         measure: whether queries can sum the column.
         places: the number of decimal places.
-        values: all possible values of a key, as SQL casts them to text. If it is empty, any value is allowed.
-        edges: the ascending boundaries that divide a measure into bins for medians. Bin 0 is below the first edge, and
-            each edge starts the next bin. Policy files call this field `bins`.
+        values: all possible values of a key, as SQL casts them to text. If none are listed, any value is allowed.
+        edges: the ascending boundaries that divide a measure into bins for medians. Bin 0 is below the first boundary,
+            and each boundary starts the next bin. Policy files call this field `bins`.
         cutoffs: the ascending thresholds that a filter can compare a measure against. Policy files call this field
-            `edges`.
+            `edges`, although it is separate from the `edges` attribute above.
     """
 
     name: Name

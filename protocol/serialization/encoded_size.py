@@ -17,7 +17,7 @@ _SIZE_IN_FIRST_BYTE: Final = -1
 
 
 def _build_format_table() -> tuple[tuple[int, int, int], ...]:
-    """Build the lookup table that tells the size check how to read a MessagePack value from its first byte.
+    """Build a table that maps the first byte of a MessagePack value to instructions for finding the value's size.
 
     Each entry has three parts:
 
@@ -25,8 +25,8 @@ def _build_format_table() -> tuple[tuple[int, int, int], ...]:
     - The width in bytes of the size field. For a scalar, this is the width of the value itself.
     - The bit mask that extracts the size, for formats that store the size in the first byte.
 
-    Extension types and the unused byte `0xC1` end the size check, because the decoder rejects them and reads no
-    further.
+    The entries for extension types and for the unused byte `0xC1` say to stop scanning, because the decoder rejects
+    those values and reads no further.
     """
     table = [(_PLAIN, 0, 0)] * 256
     table[0x80:0x90] = [(_MAP, _SIZE_IN_FIRST_BYTE, 0x0F)] * 16

@@ -37,14 +37,14 @@ code point.
 
 # gc=False is safe because a frozen object refers only to older objects, so it can't be part of a cycle.
 class CanonicalStruct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The base class of every struct that is serialized as canonical MessagePack.
+    """The base class of every struct that is serialized as canonical MessagePack, which has one encoding per value.
 
     Required fields are always encoded. An optional field defaults to `None` or to its type's empty value, and must be
     omitted when it is empty.
 
-    A decoder may find a field that it doesn't recognize. It ignores that field, unless the field is empty or is listed
-    in the struct's `critical` field, either of which is an error. Ignored fields remain in the original bytes, which
-    are never rewritten.
+    Decoding normally ignores a field that the struct doesn't define. Such a field is an error if it is empty, or if its
+    name is listed in the struct's `critical` field. Ignored fields remain in the original bytes, which are never
+    rewritten.
     """
 
 
@@ -159,11 +159,11 @@ def _encode_fast(struct: CanonicalStruct) -> bytes | None:
 def try_decode_fast(
     data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX
 ) -> T | None:
-    """Decode data directly into the type `schema`, or return `None` if the data needs the slower, full check.
+    """Decode MessagePack quickly into the type `schema`, or return `None` if the data needs full validation.
 
-    Most structs are decoded this way, which builds no objects for unknown fields. The result is `None` if the data has
-    unknown fields, isn't canonical, or is long enough that it could exceed a size limit. `None` doesn't mean that the
-    data is invalid: call `decode_value` or `decode` to find out.
+    Most structs are decoded by this function, which never builds objects for unknown fields. It returns `None` if the
+    data has unknown fields, isn't canonical, or is long enough that it could exceed a size limit. `None` doesn't mean
+    that the data is invalid: call `decode_value` or `decode` to find out.
     """
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None
@@ -263,11 +263,13 @@ def _is_array(value: Any) -> TypeGuard[Sequence[Any]]:
 
 
 def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
-    """Check that a decoded value differs from its schema only by extra fields that are safe to ignore.
+    """Check that any decoded fields that were lost in the conversion to a schema type are safe to ignore.
 
-    `value` is the decoded data, and `round_tripped` is the same data after conversion to the schema and back. That
-    conversion drops unknown fields, and fields that equal their default. An explicitly encoded default is rejected, and
-    so is an unknown field that is marked as critical. Other unknown fields are accepted.
+    `value` is the decoded data, and `round_tripped` is the same data after conversion to the schema and back. A field
+    is lost in that conversion in two cases:
+
+    - The field equals its default. It should have been omitted, so it is rejected.
+    - The schema doesn't define the field. It is accepted, unless the data lists it as `critical`.
     """
     if _is_map(round_tripped) and _is_map(value):
         for key in value:

@@ -70,21 +70,22 @@ class BodyReference(CanonicalStruct, frozen=True):
 
 
 class Header(CanonicalStruct, frozen=True):
-    """The signed part of a record, which has the same schema for every record kind.
+    """The signed part of a record. The header has the same schema for every record kind.
+
+    The rest of the record, its body, can be erased later, so anything that must survive erasure is in the header.
 
     Attributes:
         member: the organization that authored the record.
         key: the signing key, which is one of the keys that `member` is responsible for.
         authority: the ID of the node certificate or credential that authorizes the key. Absent for an organization key.
         coalition: the ID of the coalition's first (genesis) epoch record. Absent only in that record itself.
-        name: the name of a sequence of records from this author.
+        name: the name of a numbered sequence of this author's records.
         number: the record's position in that sequence. If two different records have the same author, kind, name, and
             number, both are ignored.
         subject: the records that this record is about.
-        outcome: the result that the record reports, which determines whether the record counts against an intent
-            (docs/spec/record.md section 4). It is in the header so that it survives erasure of the body.
-        governance: in a materialization record, the data's owners, classes, and restrictions. This field also survives
-            erasure of the body.
+        outcome: the result that the record reports. The result determines whether voters treat the record as a reason
+            not to allow a step (docs/spec/record.md section 4).
+        governance: in a materialization record, the data's owners, classes, and restrictions.
     """
 
     v: Literal[1]
@@ -182,12 +183,12 @@ def assemble_record(
 ) -> SignedRecord:
     """Build a record from its header, body, and signatures, without verifying the signatures.
 
-    The body may be `None` only if the record's kind is erasable.
+    The body may be `None` only for the kinds of record whose body may be erased.
 
     Raises:
         `DecodeError`: if the header is malformed or doesn't match a known kind; if the body is missing or doesn't match
-            the header's digest and size; if there are no signatures; or if the subjects, scopes, or signing keys are
-            unsorted or duplicated.
+            the header's digest and size; or if there are no signatures. Also if the signing keys, or the IDs in the
+            header's `subject` or `scopes` field, are unsorted or duplicated.
     """
     header = decode(header_bytes, Header, HEADER_BYTES_MAX)
     kind = KINDS.get(header.kind)

@@ -2,16 +2,18 @@
 
 Each row specifies everything that the code needs to know about one kind: the schema and size limit of the body, the log
 that stores the record, the signing key, the records that it depends on, its traits (flags that other code tests), and
-its polarity. Kind numbers are never reused.
+its polarity. Each kind also has a number, which is never reused.
 
-*Polarity* is whether a record counts for or against an intent:
+*Polarity* is whether a record is a reason to allow a step or a reason not to:
 
-- A *favorable* record counts for an intent. It takes effect only if a vote request depends on it.
-- An *adverse* record counts against an intent. It takes effect as soon as a voter has it.
-- With polarity `by_outcome`, the outcome in the record's header decides. The table lists which outcomes are adverse.
+- A *favorable* record is a reason to allow a step. It takes effect only if the request to vote on the step references
+  it.
+- An *adverse* record is a reason not to allow a step. It takes effect as soon as a voting node has it.
+- With polarity `by_outcome`, the `outcome` field of the record's header decides. The table lists which outcomes are
+  adverse.
 
-Every member needs all adverse records, so they are always stored in the governance log, from which the coalition's
-state is derived.
+Every member needs all adverse records. They are therefore always stored in the governance log, which is the log from
+which nodes derive the coalition's current state.
 
 Spec: docs/spec/kinds.md.
 """
@@ -120,9 +122,10 @@ def _define_kind(
     bytes_max: int = BODY_BYTES_MAX,
     log: Log | None = None,
 ) -> RecordKind:
-    """Build a `RecordKind`, given its traits, outcomes, and dependency fields as space-separated strings.
+    """Build the `RecordKind` that describes one kind of signed record.
 
-    In the `outcomes` string, the outcomes after a `|` are the ones that make a record count against an intent.
+    The `traits`, `outcomes`, and `depends_on` arguments are space-separated strings. `outcomes` lists the results that
+    such a record can report. A result that comes after a `|` makes the record a reason not to allow a step.
     """
     log = log or ("execution" if number in _EXECUTION_KIND_NUMBERS else "governance")
     favorable, _, adverse = outcomes.partition("|")

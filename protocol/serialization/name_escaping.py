@@ -66,7 +66,8 @@ class AssetName(msgspec.Struct, frozen=True):
     def from_user_pattern(cls, text: str, own_member: str, domains: Collection[str] = ()) -> AssetName:
         """Parse and escape an asset pattern as a user typed it.
 
-        The first segment is treated as the member if it is `*`, `own_member`, or one of the known `domains`.
+        The text before the first slash is treated as a member's domain if it is `*`, this organization's domain
+        (`own_member`), or one of the known `domains`.
         """
         escaped = escape_asset_pattern(text)
         if has_member_prefix(text, ("*", own_member, *domains)) or (not domains and has_member_prefix(text)):
@@ -194,9 +195,9 @@ def unescape_asset_names(text: str) -> str:
 def quote_asset_for_shell(name: str) -> str:
     """Restore an asset name's original spelling, and quote it as a single argument for a POSIX shell.
 
-    Records escape special characters in asset names, and this function unescapes repeatedly until no escapes remain. A
-    leftover escape would be unsafe: if the whole command were unescaped later, the restored characters could end the
-    quoted string.
+    In signed records, special characters in asset names are escaped. This function unescapes the name repeatedly until
+    no escapes remain. Otherwise, code that later unescapes the whole shell command could restore a character that ends
+    the quoted string.
     """
     unescaped = unescape_asset_names(name)
     return shlex.quote(name) if unescaped == name else quote_asset_for_shell(unescaped)

@@ -1,8 +1,10 @@
 """Parses all hand-written TOML files: settings, coalition files, cards, roots, policies, and intent files.
 
 Every error reports the file, line, and key. `parse_toml` parses a string, and `read_toml` in
-`node/node_dir/private_files.py` reads a file. `TomlDocument.read` builds an object whose class annotates the file
-format of each field. `TomlDocument.convert` uses a msgspec schema instead, which is fast for long lists.
+`node/node_dir/private_files.py` reads a file.
+
+There are two ways to turn a parsed file into typed objects. `TomlDocument.read` follows annotations that say how each
+field is written in TOML. `TomlDocument.convert` follows a msgspec schema, and is fast for long lists.
 """
 
 from __future__ import annotations
@@ -404,10 +406,10 @@ def _format_syntax_error(problem: str, text: str, source: str) -> str:
 
 @lru_cache(maxsize=1)
 def _index_key_lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
-    """Return two mappings from key path to the line number where the path first appears in a TOML file.
+    """Find the line of a TOML file on which each key path, such as `a.b`, first appears.
 
-    The first mapping contains the full path of each key and table header. The second also contains every prefix of
-    those paths.
+    Return two mappings from key path to line number. The first contains the full path of each key and table header. The
+    second also contains every prefix of those paths, such as `a` for `a.b`.
     """
     exact_lines: dict[KeyPath, int] = {}
     prefix_lines: dict[KeyPath, int] = {}
@@ -437,7 +439,7 @@ def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
 
 
 def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the line number and text of each TOML statement, with each key's value replaced by `0`."""
+    """Yield the line number and text of each statement in a TOML file, shortening `key = value` to `key = 0`."""
     line, begin, end, depth = 1, 0, 0, 0
     for token in _TOKEN.finditer(text + "\n"):
         symbol = token[0]

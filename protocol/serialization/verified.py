@@ -20,9 +20,10 @@ Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"
 
 @dataclass(frozen=True, slots=True)
 class VerifiedRecord(DecodedRecord[B_co]):
-    """A record whose signature has been verified against a key that its author is responsible for.
+    """A record whose signature has been verified, and whose signing key is known to belong to the authoring member.
 
-    The signing key is either an organization key, or is authorized by a chain of records that leads back to one.
+    The signing key may be the member's organization key. Otherwise, it is authorized by a chain of records that leads
+    back to an organization key.
 
     Attributes:
         role: which kind of key signed the record.

@@ -177,9 +177,10 @@ class _PreviewBuilder:
         ]
 
     def _fill_changes(self, section: ResultPreviewSection) -> None:
-        """Fill a preview section with the differences between this version and the last released version.
+        """Add to an approver's preview the differences between a table and its last released version.
 
-        The earlier version's rows are only counted and never shown, because a filter list may exclude them by now.
+        Rows of the released version are counted but never shown, because a filter list may have excluded those people
+        since the release.
         """
         before, new = self._job.before, self._table
         if before is None:

@@ -111,10 +111,10 @@ class ExtractTypeConverter:
         return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
 
     def _move_index_to_columns(self, frame: Any) -> Any:
-        """Return a data frame without its index, after converting the named index levels to columns if allowed.
+        """Return a data frame without its index, first turning named index levels into columns if that is safe.
 
-        The levels are converted only if the permit has a column allowlist. An agent therefore sees an index level only
-        if the permit lists it.
+        It is safe only if the permit has a column allowlist, because an AI agent then sees only the levels that the
+        allowlist includes.
         """
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
         return (frame.reset_index(levels) if levels and self._has_allowlist else frame).reset_index(drop=True)
@@ -191,10 +191,10 @@ class ExtractTypeConverter:
         return table
 
     def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, leaf_index: int) -> Any:
-        """Convert the values of one non-nested field of a column to a type that Parquet preserves.
+        """Convert the values of a flat column, or of one innermost nested field, to a type that Parquet preserves.
 
-        The SQL view over the Parquet file may have to cast the values back. In that case, the original SQL type is
-        stored in the list `casts`, at the field's position `leaf_index`.
+        If the values must be cast back when the Parquet file is queried, their original SQL type is saved in
+        `casts[leaf_index]`. The list `casts` has one entry for each innermost field of the column.
         """
         arrow_type, leaf = array.type, (name.casefold(), leaf_index)
         type_hint = self._type_hints.get(leaf, "")
@@ -252,9 +252,10 @@ class ExtractTypeConverter:
             get_select_list_path(files).write_bytes(f"* REPLACE ({', '.join(replaced)})".encode())
 
     def _build_cast_expression(self, name: str) -> str:
-        """Return the SQL expression that restores a column's type, or an empty string if no cast applies.
+        """Return the SQL cast that restores a column's original type after it is read from Parquet.
 
-        If the column's type can't be restored, the column is added to `_rejected_columns`.
+        Return an empty string if no cast applies. If the type can't be restored, the column is added to
+        `_rejected_columns`, so that queries that read it fail.
         """
         seen = self._seen_types[name]
         if len(seen) > 1 and any(
@@ -303,11 +304,16 @@ class ExtractTypeConverter:
 
 @redact_errors
 def read_query_result(result: ParquetTable) -> Any:
-    """Read the Parquet file of an agent's query result in batches, with the types to store in the asset version.
+    """Read an agent's query result from Parquet in batches, converting its types for storage as an asset version.
 
-    The file must have been written by the statement from `build_result_copy_sql`. DuckDB's 128-bit integers, such as
-    sums, become 64-bit integers, intervals become durations, and ENUMs become ordered categories. A column is converted
-    only if all of its values allow it.
+    The file must have been written by the COPY statement that `build_result_copy_sql` builds. Three DuckDB types are
+    converted:
+
+    - 128-bit integers, such as sums, become 64-bit integers.
+    - Intervals become durations.
+    - ENUMs become ordered categories.
+
+    A column is converted only if all of its values fit the new type.
     """
     stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES_KEY.encode()].decode()))
     type_hints: TypeMarkers = read_type_markers({TYPE_MARKERS_KEY: json.dumps(stored).encode()})
@@ -436,9 +442,9 @@ def _format_durations(array: Any, *, has_days: bool) -> Any:
 
 
 def _fits_type_hint(array: Any, type_hint: str) -> bool:
-    """Check whether the values can be cast to their recorded SQL type, `type_hint`, without changing.
+    """Check whether a column's values can be cast back to their original SQL type, `type_hint`, without changing.
 
-    The check is needed because a step or a permit may have replaced the values since the type was recorded.
+    The cast may no longer work, because a step or a permit may have replaced the values since the type was saved.
     """
     arrow_type = array.type
     if type_hint in HUGE_INTEGER_TYPES:
@@ -461,9 +467,9 @@ def _fits_int64(array: Any) -> bool:
 
 
 def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set[str]) -> list[str] | None:
-    """Return the only ordering of `used_categories` that is consistent with all of `orders`.
+    """Merge the category orders of several partitions into a single order of `used_categories`.
 
-    Return `None` if no ordering is consistent, or if several are.
+    Return `None` if the orders contradict each other, or if they allow more than one merged order.
     """
     sorter = graphlib.TopologicalSorter[str](dict.fromkeys(used_categories, ()))
     for order in orders:
@@ -481,9 +487,10 @@ def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set
 
 
 def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[int]) -> str:
-    """Convert an Arrow type to a SQL type, using `casts` as the types of its non-nested fields.
+    """Convert an Arrow type, which may be nested, to a SQL type.
 
-    A field whose entry in `casts` is empty gets the type that DuckDB would give it.
+    The list `casts` gives the SQL type to use for each innermost field. If an entry is empty, the field gets the type
+    that DuckDB would give it.
     """
     if nesting := get_nesting_kind(arrow_type):
         inner = [

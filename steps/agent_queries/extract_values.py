@@ -1,9 +1,9 @@
 """Checks pseudonyms, masks, and filter lists in an agent's extracts and query results.
 
-An agent writes its own SQL, and must not be able to learn which pseudonyms a key produces or who is on a filter list.
-This module therefore rejects a result if a pseudonym key or filter list would be applied to values that the query made
-up. It also rejects a result that contains an unmasked copy of a masked column. Separately, the node rejects tables
-whose pseudonyms were computed from values that an agent chose.
+An agent must not learn which pseudonym belongs to a person, or who is on a filter list. It could find out by writing
+IDs as literals in its SQL. This module therefore rejects a query result if values that the query made up would be
+pseudonymized or looked up in a filter list. It also rejects a result that contains an unmasked copy of a masked column.
+Separately, the node rejects tables whose pseudonyms were computed from values that an agent chose.
 
 `steps/agent_queries/extracts.py` reads and writes the tables.
 
@@ -86,7 +86,7 @@ def _get_permit_values(permitted: PermittedOutput) -> PermitValues:
 def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
     """Return a string that identifies the version of the filter list that an obligation uses.
 
-    The string includes a key ID, because each version of a list has its own key.
+    Each version of a list has its own key for hashing the listed IDs, so the string includes the ID of that key.
     """
     name = str(obligation.parameters.get("list"))
     return f"{format_list_filter(obligation.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
@@ -95,7 +95,8 @@ def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
 def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
     """Return the permit's obligations that still have to be applied when building an agent's extract.
 
-    A row filter is omitted if it was already applied to the original table and can't be tested again.
+    A row filter is omitted if it was already applied when the source table was written, and the stored table no longer
+    allows it to be evaluated.
     """
     met, remaining = (
         _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
@@ -122,10 +123,13 @@ def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
 def inspect_extract_table(
     files: Sequence[str], permitted: PermittedOutput, step: MaskedColumn
 ) -> ExtractTable:
-    """Scan the files of one extract table, and return its columns, pseudonyms, keys, and applied filter lists.
+    """Scan the files of one table in an agent's extract, and describe how the table was masked and filtered.
 
-    The `step` argument is a template for describing newly pseudonymized columns. It contains the table's name, and the
-    extract's writer and purpose.
+    The result lists the table's columns, pseudonymized columns, pseudonym keys, and applied filter lists.
+
+    Args:
+        step: The `MaskedColumn` to copy for each column that the extract itself pseudonymized. It supplies the table's
+            name, and the extract's writer and purpose.
     """
     values = _get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
@@ -179,10 +183,11 @@ def _find_pseudonym_columns(files: Iterable[str]) -> set[str]:
 
 
 def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
-    """Check that the tables in a SQL statement use compatible pseudonym keys.
+    """Check that the tables that an agent's SQL reads were pseudonymized with compatible keys.
 
     Returns:
-        A warning if several owners pseudonymized the tables, each with its own key. Otherwise, an empty string.
+        A warning if several owners pseudonymized the tables, and each owner used its own key. Otherwise, an empty
+            string.
 
     Raises:
         `UnwritableError`: with the cause `pseudonyms_differ`, if pseudonyms that should share a key use different keys.
@@ -247,17 +252,17 @@ class QueryResultLineage:
     def prepare_permit(
         self, file: str, permitted: PermittedOutput
     ) -> tuple[PermittedOutput, list[str], bool]:
-        """Validate an agent's query result, and adapt its permit so that the obligations can be applied to it.
+        """Validate an agent's query result, and adapt the permit for storing that result.
 
-        A filter list that was already applied to the queried tables isn't applied again.
+        The adapted permit doesn't reapply a filter list that was already applied to the queried tables.
 
         Returns:
-            The adapted permit, the IDs of the pseudonym keys to record for the result, and whether any filter list
-                remains to be applied.
+            Three values: the adapted permit; the IDs of the pseudonym keys to list in the result's record; and whether
+                any filter list remains to be applied.
 
         Raises:
-            `UnwritableError`: if a pseudonym key or filter list would be applied to values that aren't in the queried
-                tables.
+            `UnwritableError`: if values that aren't in the queried tables would be pseudonymized or looked up in a
+                filter list.
         """
         earlier = UpstreamMasking(
             sorted(replacement for table in self.tables for replacement in table.pseudonyms)

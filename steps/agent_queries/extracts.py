@@ -1,6 +1,7 @@
-"""Builds and records an agent's extract, and stores a query result as an asset version.
+"""Builds an agent's extract and has the node record it, and stores a query result as an asset version.
 
-An extract is the permitted part of one or more verified versions.
+An extract contains the permitted rows and columns of one or more asset versions. Each version is first verified against
+its materialization record.
 """
 
 from __future__ import annotations
@@ -208,11 +209,12 @@ def concatenate_partitions(values: Iterator[object]) -> object:
 def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
     """Apply a permit to a table for an agent's extract, and return the permitted rows and columns.
 
-    `met` lists the obligations that were already applied when the table was written. Two kinds aren't fully reapplied:
+    `met` lists the obligations that were already applied when the table was written. Some of them can't be fully
+    reapplied, because the columns that they need may have been dropped since:
 
-    - A minimum group size or count is skipped for columns that the table no longer has.
-    - A minimum number of distinct people is rechecked only if the permit could remove more rows, because the table may
-      no longer contain the people's IDs.
+    - A minimum group size or minimum count is skipped for any column that the table no longer has.
+    - A minimum number of distinct people per group needs the people's IDs. It is rechecked only if this permit's other
+      obligations could remove more rows.
     """
     value = to_batch_reader(value) if isinstance(value, ParquetTable) else value
     if not isinstance(value, pa.RecordBatchReader):
@@ -279,11 +281,11 @@ def _measure_files(files: Sequence[str]) -> MeasuredVersion:
 def begin_result_write(
     extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path
 ) -> PendingResultWrite:
-    """Start the step that stores a query result as an asset version under the `results` directory.
+    """Start the step that stores an agent's query result as an asset version, in the directory `results`.
 
     Raises:
-        `ComityError`: if the permit is based on different versions than the extract, a column would expose values that
-            the permit masks, or the step may not start.
+        `ComityError`: if the step may not start, or a result column would expose values that the permit masks. Also if
+            the permit and the extract are based on different versions of the input tables.
     """
     input_assets = {source.asset for source in permit.form.inputs}
     sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}

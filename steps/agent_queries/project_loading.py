@@ -1,4 +1,4 @@
-"""Loads a Dagster project when an agent's runner first needs it, and detects changes to the project's files."""
+"""Loads a Dagster project on demand to read tables for an agent's queries, and detects changes to its files."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ class LazyProject:
             self._loaded.release()
 
     def _iter_source_files(self, modules: Iterable[str]) -> Iterator[Path]:
-        """Yield the files of the `modules` that aren't in installed packages, and the settings files next to them."""
+        """Yield the project's own source files among the loaded `modules`, and any settings files next to them.
+
+        Modules that belong to installed packages are skipped.
+        """
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
         # Read `__dict__` directly, because accessing an attribute of a lazy module triggers an import.
         names = (getattr(sys.modules[name], "__dict__", {}).get("__file__") for name in modules)

@@ -73,9 +73,9 @@ _SANDBOX_ENV_VARS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
 
 
 class _JobCanceledError(BaseException):
-    """Raised when the job's caller has gone away.
+    """Raised when a job is canceled because the caller that submitted it has gone away.
 
-    It doesn't derive from `Exception`, so that an IO manager can't mistake it for its own error.
+    This class doesn't derive from `Exception`, so that an IO manager's own error handling doesn't catch it.
     """
 
 
@@ -299,9 +299,10 @@ class Runner:
         return extract
 
     def _compute_extract_cache_key(self, job: QueryJob) -> bytes:
-        """Return the cache key for an extract: a digest of everything that can change its content for one intent.
+        """Return the cache key for an extract: a digest of everything besides the intent that affects its content.
 
-        The intent alone isn't enough, because a later permit may allow less, or a pseudonym key may have changed.
+        The same intent can produce different extracts, because a later permit may allow less, or a pseudonym key may
+        have changed.
         """
         response = job.extract.answer
         values = fetch_permit_values(self._client, response.intent) if response.intent else None

@@ -47,8 +47,8 @@ def read_select_list(files: Sequence[str]) -> str:
 def strip_enum_categories(sql_type: str) -> str:
     """Remove the list of categories from each ENUM in a SQL type name, before the name is shown to an agent.
 
-    The categories are values from the table. Responses to an agent must label every such value as data, to guard
-    against prompt injection, and a type name has no such label.
+    The categories are values from the table, so they could contain a prompt injection. To guard against that, Comity
+    labels table values as data when it sends them to an agent. Values inside a type name wouldn't get that label.
     """
     return _CATEGORIES.sub("ENUM", sql_type)
 

@@ -82,8 +82,8 @@ ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
 class PartitionLookup:
     """A request to find and read one partition of a table.
 
-    `way` selects the folder to search for data that is stored apart from production, such as `preview/pr-12` for a
-    preview. Its value comes from `get_output_folder`.
+    Some versions are stored apart from production data. The `way` field says which folder to search for them, such as
+    `preview/pr-12` for a preview. The folder name comes from `get_output_folder`.
     """
 
     table: ExtractTableSpec
@@ -100,10 +100,10 @@ class PartitionLookup:
         return self.check(content.digest, content.size).admitted
 
     def decrypt_if_sealed(self, file: VersionFile) -> InMemoryFile | LargeFile:
-        """Return the plaintext of a file that the node has accepted, decrypting the file if it is sealed.
+        """Return the plaintext of a file that has been verified against its record, decrypting it if it is sealed.
 
         Raises:
-            `FileError`: if the file is sealed, and either it has been modified or no key is available.
+            `FileError`: if a sealed file has been modified, or its key isn't available.
         """
         if not isinstance(file, SealedFile):
             return file
@@ -121,7 +121,7 @@ class PartitionLookup:
 
 class DataSource(Protocol):
     def read(self, request: PartitionLookup) -> object | None:
-        """Return the table whose content the node accepts, or `None` if this source has no such table."""
+        """Return the requested table if this source has a copy that matches its record, or else `None`."""
         ...
 
 
@@ -170,8 +170,9 @@ def open_version_file(
 def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
     """Read the copy of a version that the node keeps for sharing with partners, and return its plaintext.
 
-    Return `None` if the copy can't be verified or read. This copy is a fallback for versions that await approval,
-    because a store keeps such versions only if it is also the store that publishes them.
+    Return `None` if the copy can't be verified or read. This copy is the fallback for showing a version to an approver,
+    because not every store retains versions that await approval. Only a store that publishes versions to partners
+    itself does so.
     """
     path = Path(version.shared_file)
     file, keys = OpenFile(path), dict(job.keys)
@@ -244,7 +245,7 @@ class _FolderSource:
 
 
 def load_table_from_file(file: InMemoryFile | LargeFile, bounds: ReadLimits | None = None) -> object:
-    """Load the table from a Parquet or CSV file whose content the node has accepted."""
+    """Load the table from a Parquet or CSV file that has already been verified against its record."""
     if isinstance(file, LargeFile) and file.path.suffix != ".csv":
         return ParquetTable(file.opened)
     if file.data.startswith(_PARQUET_MAGIC):
@@ -304,9 +305,10 @@ class _DuckDBSource:
         return None
 
     def _iter_candidate_tables(self, request: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
-        """Yield the tables and views that have the asset's name, followed by those that have its columns.
+        """Yield the tables and views in the DuckDB file that may contain the requested asset.
 
-        Matching by columns finds an asset that is stored under an alias.
+        Tables with the asset's name come first. Tables with the asset's columns follow, in case the asset is stored
+        under an alias.
         """
         columns: dict[tuple[str, str], set[str]] = {}
         with open_duckdb(self._path, writes=False) as connection:

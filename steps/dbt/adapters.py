@@ -1,8 +1,8 @@
-"""Runs Comity's SQL through a dbt adapter, on the calling thread's connection.
+"""Runs Comity's own SQL statements through a dbt adapter, on the calling thread's connection.
 
-For DuckDB and PostgreSQL, Comity's statements bypass dbt's log and run in dbt's transaction. Other adapters, including
-Spark, can connect in many different ways. For those adapters, Comity asks dbt to run each statement, and only reads
-data.
+With DuckDB and PostgreSQL, the statements run in dbt's transaction and don't appear in dbt's log. With other adapters,
+including Spark, Comity asks dbt to run each statement, because those adapters can connect in many different ways.
+Comity only reads data through those adapters.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def create_dbt_engine(adapter: Any) -> Engine:
 
 class _DbtPostgreSQLEngine(PostgreSQLEngine):
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        """Return `text` or `text[]` as the replacement type of each enum column.
+        """Map each enum column to the type that replaces it in a masked dbt model: `text`, or `text[]` for an array.
 
-        A masked model is built as a new table, so its enum columns can be converted to text.
+        The type can be changed because dbt builds a masked model as a new table.
         """
         columns, enums = self.get_column_types(rows), dict[str | None, str]()
         for enum, array in self.run(_ENUM_TYPES_SQL):

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def require_constraints_met(
     model: DbtModel, columns: Sequence[str], withheld: Collection[str], masked: Collection[str]
 ) -> None:
-    """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or masked column."""
+    """Raise `UnwritableError` if withholding or masking a column violates a constraint in a dbt model's contract."""
     conflicts: list[str] = []
     for constraint in model.list_constraints():
         covered = [name for name in columns if model.engine.fold_case(name) in constraint.columns]

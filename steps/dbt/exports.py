@@ -42,10 +42,10 @@ def describe_model_columns(model: DbtModel, permitted: PermittedOutput) -> Retur
 
 
 def require_no_pii_in_query(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if an export's query still returns PII after the permit has been applied to it.
+    """Raise `UnwritableError` if a dbt export's query still returns PII after the permit has been applied.
 
-    Examples of PII are email addresses and phone numbers. This check runs before dbt builds the model. The built table
-    or view is scanned again, because PII may also come from a hook, an older row, or a second run of the query.
+    Examples of PII are email addresses and phone numbers. This check runs before dbt builds the model. A separate check
+    scans the built table or view, because PII may also come from a hook, an older row, or a second run of the query.
     """
     if needs_pii_scan(permitted) and _has_runnable_query(model):
         with _translate_engine_errors():

@@ -1,6 +1,7 @@
-"""Checks each dbt model against its permit before and after it is built.
+"""Checks each dbt model against its permit before and after the model is built.
 
-It also detects source files that have changed, and writes a result for each model.
+This module also detects changes to the project's source files, and reports in a results file what was built for each
+model.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwr
 
 
 class PermitEnforcer:
-    """The `ModelEnforcer` that enforces the permits in a dbt run's plan and tracks what has been withheld so far.
+    """Enforces the permit of each model during a dbt run, and tracks what has been withheld so far.
 
-    dbt calls it from several threads.
+    This class implements `ModelEnforcer`. dbt calls it from several threads.
     """
 
     def __init__(self, plan: DbtPlan) -> None:
@@ -163,10 +164,11 @@ class PermitEnforcer:
             totals.rows += withheld.rows
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
-        """Check a built model against its permit, and append its hashed content to the results file.
+        """Check a built model against its permit, and report the model's digest in the run's results file.
 
         Raises:
-            DbtRuntimeError: if the relation contains more than the permit allows, or if every batch was refused.
+            DbtRuntimeError: if the built table or view contains more than the permit allows, or if every batch of a
+                microbatch model was refused.
         """
         permitted = self._plan.models.get(model.id)
         if permitted is None:
@@ -344,7 +346,7 @@ def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
 
 
 def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Back up a model's existing table, then remove the data that the permit withholds from the table.
+    """Back up a dbt model's existing table, and then remove from the original whatever the permit withholds.
 
     Return the name of the backup table. If the model is a view, drop the view instead and return an empty string.
     """
@@ -370,7 +372,7 @@ def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str
 
 
 def _has_restrictions(permitted: PermittedOutput) -> bool:
-    """Check whether a permit restricts anything, so that a model could contain more than the permit allows."""
+    """Check whether a permit has any restriction that a built dbt model could violate."""
     return bool(
         permitted.columns or permitted.obligations or permitted.withheld_keys or needs_pii_scan(permitted)
     )
@@ -402,9 +404,9 @@ class BuiltRelation(EngineRows):
         return dbt_columns | super().get_allowed_columns(permitted)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        """Raise an error if any of the given columns contains a non-null value.
+        """Raise an error if any of the given columns, which the permit withholds, contains a non-null value.
 
-        A column that contains only nulls passes, whatever its type, because a dbt contract or an existing table may
-        dictate the type.
+        A column that contains only nulls always passes. Its type isn't checked, because a dbt contract or an existing
+        table may dictate the type.
         """
         super().require_columns_absent(self.list_non_empty_columns(names))

@@ -367,8 +367,8 @@ class DbtModel:
     def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
         """Back up the model's table, then delete rows and clear columns in the original.
 
-        Only the backup's database owner can read the backup. The original table keeps its indexes, grants, and
-        dependent views. There are two exceptions:
+        Only the database role that owns the backup can read it. The original table keeps its indexes, grants, and
+        dependent views. Two cases are handled differently:
 
         - A view has no rows of its own, so it is dropped, as dbt also does when it rebuilds a view.
         - With adapters other than DuckDB and PostgreSQL, the table is only renamed to the backup's name.
@@ -478,7 +478,10 @@ class ModelEnforcer(Protocol):
         ...
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
-        """Check and hash what dbt built for a model, or raise an error that explains why nothing was built."""
+        """Check a built dbt model against its permit, and hash the model's table or view.
+
+        If nothing was built because the model was refused, raise an error that explains why.
+        """
         ...
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
@@ -659,7 +662,10 @@ def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:
 
 
 def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
-    """Return the name of dbt 1.12's view of a model's latest version, or fail if it would replace another model."""
+    """Return the name of the view that dbt 1.12 creates to point to the latest version of a versioned model.
+
+    Raise an error if another model already has that name, because the view would replace that model.
+    """
     name, node = str(original()), arguments["model"]
     for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:

@@ -1,8 +1,8 @@
-"""Finds columns of a dbt model that contain classified data but would be recorded without that class.
+"""Finds dbt model columns that inherit a class, such as `personal`, but would be recorded without it.
 
-Before the run, Comity predicts which input columns each column comes from, and the permit is based on that prediction.
-The prediction can't know what a macro, a loop, or a `*` expands to, so this module checks the model's compiled SQL. It
-also checks the rows that remain in the model's table from earlier runs.
+Before the run, Comity predicts which input columns each model column comes from, and the permit is based on that
+prediction. The prediction can't know what a macro, a loop, or a `*` expands to, so this module checks the model's
+compiled SQL. It also checks the rows that remain in the model's table from earlier runs.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ if TYPE_CHECKING:
 
 
 def withhold_derived_columns(model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
-    """Extend a model's permit to withhold columns that its compiled SQL derives from a withheld class of data.
+    """Return a dbt model's permit, extended to withhold columns that are derived from withheld data.
 
-    Return the extended permit.
+    The model's compiled SQL shows which input columns each column is derived from, and therefore which classes it
+    inherits. If the permit withholds one of those classes, the column is withheld too.
 
     Raises:
-        `UnwritableError`: if a column would be recorded without a class that it inherits from an input column, and the
-            permit doesn't withhold that class.
+        `UnwritableError`: if a column inherits a class that the permit doesn't withhold, and the column's record would
+            omit that class.
     """
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
@@ -67,17 +68,17 @@ def _format_class_remedy(data_class: str) -> str:
 def require_classified_older_rows(
     model: DbtModel, permitted: PermittedOutput, withheld_upstream: Collection[str]
 ) -> None:
-    """Reject an incremental build if the table's old rows contain data that is now withheld but has no class.
+    """Reject an incremental dbt build if the table's old rows would leave withheld data unprotected.
 
-    A column normally keeps the classes of the previous version, but a table may be older than its first record. The
-    check is skipped if the permit has a column allowlist.
+    A column is normally protected by the classes in the previous version's record. However, the table may contain rows
+    from before Comity first recorded it. The check is skipped if the permit has a column allowlist.
 
     Args:
         withheld_upstream: The columns that this run has withheld from the model's ancestors.
 
     Raises:
-        `UnwritableError`: if the existing table has values in one of those columns, the column has no class in this
-            model, and the model's current query returns no values for it.
+        `UnwritableError`: if one of those columns has no class in this model, and has values in the existing table but
+            none in the result of the model's current query.
     """
     if not withheld_upstream or permitted.columns or not model.will_add_to_existing_table():
         return

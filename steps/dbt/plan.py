@@ -23,14 +23,15 @@ class DbtPlan:
         models: The permit for each model, seed, and snapshot that may be built, keyed by dbt's unique ID.
         left_out: The unique IDs of the models that aren't built. Nothing that reads them is built either.
         results: The path of the file to which the dbt process appends one line for each governed model.
-        values: The pseudonym keys and filter lists that obligations need. If this field is set, the plan's file is
-            deleted after it is read.
-        without_digest: The unique IDs of the models whose `comity.Table` has `digest=False`.
-        sources: The source files that the intent lists, keyed by dbt's unique ID.
+        values: The pseudonym keys and filter lists that obligations need. If this field is set, the file that stores
+            this plan is deleted after it is read.
+        without_digest: The unique IDs of the models that aren't hashed, because their `comity.Table` has
+            `digest=False`.
+        sources: The code files that the intent lists for each model, keyed by dbt's unique ID.
         in_audit_mode: Whether dbt builds as it would without Comity. In that case, Comity only reports the columns of
             each model in `models`.
-        stopped: The exports that fail the run because every column on their allowlist contains personal data, keyed by
-            unique ID. They have no permit.
+        stopped: The exports whose allowlist has only columns with personal data, keyed by unique ID. These exports have
+            no permit, and make the run fail.
     """
 
     models: dict[str, PermittedOutput]
@@ -45,17 +46,18 @@ class DbtPlan:
 
 @dataclass(frozen=True, slots=True)
 class ModelResult:
-    """The result for a governed dbt model that was built, or that was refused because of its permit.
+    """A report on one governed dbt model, which was either built or refused because of its permit.
 
-    The fields from `digest` to `bound_by` describe the built table or view, as they do in `MeasuredVersion`.
+    The fields from `digest` to `bound_by` describe the content of the built table or view. They have the same meanings
+    as in `MeasuredVersion`.
 
     Attributes:
         model: dbt's unique ID for the model.
         columns: The permitted columns of the table or view.
         columns_withheld: The additional columns that the model would have had without its permit.
         rows_withheld: The number of rows that the permit's obligations removed.
-        set_aside: The name of the backup that was created if the existing table contained more than the permit allows.
-            The model's table kept only the permitted part.
+        set_aside: The name of a backup table, if any. If the existing table contained more than the permit allows,
+            Comity backed it up and left only the permitted part in the original.
         dataset: The location of the table or view.
         keeps_rows: Whether dbt added to an existing table.
         warnings: Messages for the run's log.

@@ -64,7 +64,7 @@ _YEARS: Final = range(1800, 2200)
 
 
 def is_identifier(value: str, *, is_rare: bool) -> bool:
-    """Check whether a value is so distinctive that finding it in an output shows that it came from the input.
+    """Check whether a value is so distinctive that a step's output can only have copied it from the step's input.
 
     An email address always qualifies. A UUID, long number, or code qualifies only if few rows of the input contain it.
     """
@@ -130,8 +130,9 @@ def are_sparse_in_input(
 ) -> bool:
     """Check whether an output shares too many numbers or dates with an input column for chance to explain it.
 
-    The test is whether the input also contains the neighbors of the shared values. If it does, as a column of
-    consecutive IDs would, almost any value would match by chance. If it doesn't, many matches are evidence of a copy.
+    The test looks at the neighbors of each shared value, such as 41 and 43 for 42. A column of consecutive IDs contains
+    the neighbors too, so almost any value would match it by chance. If the input lacks the neighbors, many matches are
+    evidence of a copy.
 
     Args:
         distinct_count: the number of distinct values in the input.

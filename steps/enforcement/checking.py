@@ -142,14 +142,14 @@ def wrap_arrow_table(table: Table, row_origin: RowOrigin = "restricted") -> Tabl
 def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
     """Check a written table against its permit, and return the column names for its materialization record.
 
-    If the step wrote the rows directly, the permit must not require any value replacement or row filter, because only
-    Comity may apply those. An export must have an allowlist, and the allowlisted columns must contain no email
-    addresses, phone numbers, bank account numbers, or card numbers.
+    Only Comity may mask values or filter rows. A table that the step wrote directly is therefore rejected if the permit
+    requires either. An export must have an allowlist, and the allowlisted columns must contain no email addresses,
+    phone numbers, bank account numbers, or card numbers.
 
     Raises:
         `UnwritableError`: if the table has a disallowed column, an unmasked value, a row that fails a filter, or a
-            group or count below its minimum. Also if the table can't be verified, because nested fields may hide data
-            or an obligation needs rows or columns that can't be inspected.
+            group or count below its minimum. Also if the table can't be verified. That happens if nested fields may
+            hide data, or if an obligation depends on rows or columns that Comity can't inspect.
     """
     allowed = result.get_allowed_columns(permitted)
     disallowed = [name for name in result.names if name not in allowed]
@@ -210,13 +210,16 @@ def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOu
 def _require_changes_applied(
     result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
 ) -> None:
-    """Check that replaced columns have the expected format, and that the rows pass the permit's row filters.
+    """Check that a written table's masked columns have the expected format, and that its rows pass the row filters.
 
     Row filters aren't tested if Comity itself has just filtered all of the rows.
 
-    A filter also can't be tested if its column is withheld or has had its values replaced. Such a filter is normally
-    skipped. If the table retains rows from earlier runs, however, the table is rejected, because Comity didn't filter
-    those rows under this permit.
+    A filter can't be tested if the column that it reads has been withheld or masked. What happens then depends on the
+    table:
+
+    - If all rows are from this run, the filter is skipped.
+    - If the table retains rows from earlier runs, the table is rejected, because Comity didn't filter those rows under
+      this permit.
     """
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     replaced = find_replaced_columns(allowed, permitted)
@@ -271,12 +274,14 @@ def _require_minimum_group_sizes(
 ) -> None:
     """Check that a written table meets the permit's minimum group sizes and minimum counts.
 
-    The check is limited to what the table's columns show. If a grouping column is withheld, rows are grouped by the
-    remaining columns. If the permit withholds or replaces people's IDs, rows are counted instead of people. These
-    weaker checks are enough, because Comity did the exact count before it changed the columns.
+    Comity enforces these minimums exactly before it drops or masks any columns. A weaker check on the remaining columns
+    is therefore enough here:
 
-    Rows retained from earlier runs weren't part of that count. A table with such rows must therefore contain every
-    grouping column and the real IDs.
+    - If a grouping column is withheld, rows are grouped by the other grouping columns.
+    - If people's IDs are withheld or masked, rows are counted instead of people.
+
+    The exact check didn't cover rows that are retained from earlier runs. A table with such rows must therefore contain
+    every grouping column and the unmasked IDs.
     """
     unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
     for obligation in resolve_count_obligations(result.names, permitted):

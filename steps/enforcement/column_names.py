@@ -1,12 +1,11 @@
 """Matches the column names in a permit to those of a table, and rejects a table that lacks a required column.
 
-Every engine and every check uses this module, which follows two rules:
+All enforcement code matches names through this module, which follows two rules:
 
-- When a permit allows a column, the name must match exactly. A database may change the case of a name, so a difference
-  in case is accepted there if the match is unambiguous.
-- When a permit restricts a column (through a class, value replacement, row filter, or minimum group size or count), the
-  name matches case-insensitively. Classes and value replacements also match names with the suffixes that joins add,
-  such as `email_x`.
+- When a permit allows a column, the name must match exactly. The exception is a table in a database, which may change
+  the case of names. For such a table, a difference in case is accepted if the match is unambiguous.
+- When a permit restricts a column (through a class, mask, row filter, or minimum group size or count), the name matches
+  case-insensitively. Classes and masks also match names with the suffixes that joins add, such as `email_x`.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ def find_allowed_columns(
     fold_name: FoldName = preserve_case,
     withheld: Sequence[str] = (),
 ) -> dict[str, str]:
-    """Return the table's columns that a permit allows, each mapped to its name in the record.
+    """Return a table's permitted columns, each mapped to the spelling that the materialization record uses.
 
     A column with an empty name is never included.
 
@@ -94,7 +93,10 @@ def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) 
 
 
 def require_count_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
-    """Raise `UnwritableError` if a table lacks a column that an obligation groups or counts by, even a withheld one."""
+    """Raise `UnwritableError` if a table lacks a column that a minimum group size or minimum count depends on.
+
+    The column is required even if the permit withholds it, because Comity counts before it drops the column.
+    """
     for obligation in obligations:
         column = next((name for name in obligation.columns if name not in names), None)
         if column is None:
@@ -166,18 +168,18 @@ def require_class_filter_columns(
 def plan_column_obligations(
     names: Collection[str], permitted: PermittedOutput, needed: Collection[str]
 ) -> list[ColumnObligation]:
-    """Return the row filters and value replacements to apply to a table, after checking its columns.
+    """Return the row filters and masks to apply to a table, after checking that its columns allow them.
 
-    All row filters are returned, and the table must have the column of each one. Replacements are returned only for the
-    columns in `needed`.
+    All row filters are returned, and the table must have the column that each filter reads. Masks (any replacement of
+    values) are returned only for the columns that the caller lists in `needed`.
 
-    If the permit has no allowlist, original values could be written under another column name. Two more rules then
+    If the permit has no allowlist, unmasked values could be written under another column name. Two more rules then
     apply:
 
-    - The table must have each column that the permit replaces, unless Comity already tracks a copy of that column. A
-      replacement that targets a class is exempt, because copies of a column inherit its class.
-    - The table must not have an untracked duplicate from a join, such as `email_x`, which would show the real value
-      next to its pseudonym.
+    - Each column that the permit masks by name must be in the table, unless the permit already identifies a copy of
+      that column. This rule doesn't apply to a mask on a class, because copies of a column inherit its class.
+    - A duplicate column from a join, such as `email_x`, must be masked too. Otherwise it would show the real value next
+      to its pseudonym.
 
     Raises:
         `UnwritableError`: with the cause `obligation_column_missing` or `obligation_column_invalid`.

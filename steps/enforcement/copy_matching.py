@@ -115,9 +115,10 @@ class InputColumn:
         )
 
     def has_rows_in_any_order(self, rows: Any) -> bool:
-        """Check whether the row hashes in `rows` are this column's rows in any order, and not by chance.
+        """Check whether an output column is a reordered copy of this input column.
 
-        A match counts only if the column has several distinct values that occur with varied frequencies.
+        `rows` contains the hash of each of the output column's values. To rule out a chance match, this column must
+        have several distinct values that occur with varied frequencies.
         """
         own_hashes, counts = self._get_hash_counts()
         if len(rows) != self.row_count or len(own_hashes) < chance_matches.SEVERAL_VALUES:
@@ -143,9 +144,10 @@ class InputColumn:
         return counts[own_hashes.searchsorted(hashes)] / self.row_count
 
     def has_dense_subsequence(self, rows: Any) -> bool:
-        """Check whether the row hashes in `rows` occur in this column in the same order, and not by chance.
+        """Check whether an output column's values occur in this input column in the same order, close together.
 
-        Other rows may lie between the matches, but the gaps must be smaller than chance would produce.
+        `rows` contains the hashes of those values. Other rows may lie between the matches, but the gaps must be smaller
+        than chance would produce.
         """
         if not self.contains_hashes(rows).all():
             return False
@@ -199,7 +201,10 @@ class LoadedColumns:
                 self._retained_cells += column.rows
 
     def _enforce_memory_limit(self) -> None:
-        """Limit memory use by reducing the oldest unclassified columns to hashes (see `RETAINED_HASHES_MAX`)."""
+        """Limit memory use by keeping only value hashes for the earliest loaded input columns that have no class.
+
+        The number of hashes is limited too (see `RETAINED_HASHES_MAX`).
+        """
         while self._retained_cells > RETAINED_CELLS_MAX:
             loaded, column, classified_hashes = self._retained.popleft()
             self._retained_cells -= column.rows
@@ -245,9 +250,11 @@ class OutputColumn:
     def add_batch(self, cells: Any) -> None:
         """Add a batch of this output column's values, keeping the batch only if it may be copied from an input.
 
-        A batch is kept if it shares a value with one of the input columns under comparison. A batch of numbers or times
-        must share many values. This method also notes each input column that has an email address that appears inside
-        one of the batch's strings.
+        A batch is kept if it shares a value with one of the input columns that are being searched for. A batch of
+        numbers or times must share many values.
+
+        The batch's strings are also searched for embedded email addresses. Any input column that contains such an
+        address is remembered as a match.
         """
         if is_number_or_time(cells):
             sample = np.unique(hash_strings(normalize_to_strings(sample_non_null(cells, SAMPLE_VALUES))))
@@ -320,16 +327,18 @@ class OutputColumn:
 
         There are three kinds of match:
 
-        - A full copy: at least `FULL_COPY_SHARE` of the output's distinct values come from the input column.
-        - A partial copy, which is searched for only if no input column reaches that threshold.
-        - An embedded address: an output string contains an email address from an input column that is below the
-          threshold. This match has the extent `some`.
+        - A full copy: the input column supplies at least the fraction `FULL_COPY_SHARE` of the output's distinct
+          values.
+        - A partial copy: the input column supplies a smaller fraction. These are searched for only if there is no full
+          copy.
+        - An embedded address: an output string contains an email address from the input column. This is reported as a
+          copy of `some` values, unless the column is also a full copy.
 
         Args:
-            others: the input columns that wouldn't give the output a new class. A shared value may have come from one
-                of them instead, which can rule out a match.
-            known_sources: the input columns that the output has copied before. For these, the threshold is
-                `KNOWN_COPY_SHARE`.
+            others: the input columns that the output could copy without inheriting a new class. If one of them also
+                contains the shared values, that can rule out a match.
+            known_sources: the input columns that the output has copied before. For these, a full copy requires only the
+                fraction `KNOWN_COPY_SHARE`.
         """
         masks = ((source, source.contains_hashes(self.distinct_hashes)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
@@ -388,17 +397,20 @@ class OutputColumn:
     def _classify_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
     ) -> Literal["all", "doubtful", ""]:
-        """Decide whether an output column is a copy of an input column that contains nearly all of its values.
+        """Decide whether this output column copies an input column that contains nearly all of the output's values.
 
         Return `all` for a copy, `doubtful` if unsure, or an empty string for no copy. The first case that applies
         decides:
 
-        1. The shared values are distinctive strings, or many sparse numbers or dates. If `others` lack some of them,
-           the result is `all`, or `doubtful` for possible hard-coded labels. If `others` contain them all, there is no
-           copy, except that contact data such as an email address is `doubtful`.
-        2. The values have the same order or frequencies as in the input column. The result is `all`, unless a column in
-           `others` matches in the same way.
-        3. Many values are shared, and `others` lack some of them. The result is `doubtful`.
+        1. The shared values are unlikely to match by chance, because they are distinctive strings or many scattered
+           numbers or dates.
+            - If only this input can explain some of them, the result is `all`. It is `doubtful` instead if they could
+              be labels that are hard-coded in the step.
+            - If other inputs contain them all, there is no copy. Contact data, such as an email address, is still
+              `doubtful`.
+        2. The values have the same order or frequencies as in the input column. The result is `all`, unless another
+           input column matches in the same way.
+        3. Many values are shared, and only this input can explain some of them. The result is `doubtful`.
 
         Args:
             mask: selects the output's distinct values that the input column also contains.
@@ -422,10 +434,14 @@ class OutputColumn:
         return "doubtful" if self._find_unexplained_values(mask, others).any() else ""
 
     def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
-        """Check whether words shared with an input column may be hard-coded labels that match by coincidence.
+        """Check whether the words that this output shares with an input column may just be hard-coded labels.
 
-        For example, a label may also be a person's name. Labels are the likelier explanation if the output is at least
-        as long as the input, but uses only a few words that are rare in the input.
+        For example, a label that the step's code writes may happen to be a person's name in the input. Labels are the
+        likelier explanation if all of these are true:
+
+        - The output has at least as many rows as the input.
+        - Only a few words are shared.
+        - Those words are rare in the input.
         """
         if len(self.row_hashes) < source.row_count:
             return False
@@ -471,16 +487,17 @@ class OutputColumn:
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Check whether the values that this output column shares with an input column are a partial copy.
+        """Check whether this output column copies some of its values from an input column.
 
-        The shared values must be distinctive strings. If they include contact data, such as an email address, and the
-        output consists mostly of other text, they are a copy.
+        The values that the two columns share must be distinctive strings. They always count as a copy if they put
+        contact data, such as an email address, into a column of mostly other text.
 
         Otherwise, values that also occur in the step's other input columns (`others`) are ignored. The remaining shared
         values are a copy in either of these cases:
 
-        - They include an identifier that isn't all digits.
-        - They are distinctive strings rather than labels, and make up at least `PARTIAL_COPY_SHARE` of the values.
+        - One of them is an identifier, such as a UUID, that isn't all digits.
+        - They are distinctive, aren't likely to be hard-coded labels, and make up at least the fraction
+          `PARTIAL_COPY_SHARE` of the values.
         """
         sample = self._sample_shared_values(source, mask)
         if not chance_matches.are_distinctive_strings(sample):

@@ -64,7 +64,7 @@ def format_column_names(names: Sequence[str]) -> str:
 
 
 def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
-    """Return the columns that were withheld only because the export's policy entry doesn't mention them."""
+    """Return the withheld columns of an export that its policy entry neither allows nor explicitly withholds."""
     export = permitted.export
     if export is None or not export.has_allowlist:
         return []
@@ -136,10 +136,11 @@ def build_personal_data_error(
 ) -> UnwritableError:
     """Build the error for an export whose allowlist includes columns with personal data.
 
+    The message normally suggests the policy setting `plain`, which declares a column non-personal.
+
     Args:
         reasons: a phrase for each column that explains why it is personal.
-        always_searched: the columns that are scanned for PII even if the policy declares them non-personal with
-            `plain`. The message doesn't suggest `plain` for these columns.
+        always_searched: the columns for which `plain` isn't suggested, because they would still be scanned for PII.
     """
     from comity.protocol.serialization.toml_values import quote_toml_string
 

@@ -41,9 +41,10 @@ def require_permitted_labels(table: Any, layout: FrameLayout | None, permitted: 
 
 
 def _has_only_summary_labels(table: Any, name: str, permitted: PermittedOutput) -> bool:
-    """Check whether a column contains only statistic names or unrestricted column names of the same table.
+    """Check whether a column contains only harmless row labels, such as those of `describe()` or `corr()`.
 
-    The row labels of `describe()` and `corr()` are examples.
+    A harmless label is either the name of a statistic, or the name of a column in the same table that the permit
+    doesn't restrict.
     """
     cells = table[name]
     is_arrow = hasattr(cells, "to_pylist")

@@ -270,9 +270,11 @@ def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitVa
 def _pseudonymize(texts: list[bytes | None], obligation: ColumnObligation, values: PermitValues) -> Any:
     """Return the pseudonym of each string, leaving pseudonyms that already use the required key unchanged.
 
-    A pseudonym that was created with another key is pseudonymized again, unless `can_reuse_pseudonyms` raises an error
-    for it. An empty string becomes null. Creating a new pseudonym fails if the key is missing, or if an AI agent wrote
-    the values.
+    A pseudonym that was created with another key is pseudonymized again, except where `can_reuse_pseudonyms` forbids
+    that by raising an error. An empty string becomes null.
+
+    Creating a new pseudonym fails if the key is missing. It also fails if an AI agent wrote the values, because the
+    agent could then learn who is behind a pseudonym.
     """
     reused = None
     if values.earlier:
@@ -296,19 +298,20 @@ def _set_none_where(texts: Sequence[bytes | None], mask: Any) -> list[bytes | No
 
 
 def can_reuse_pseudonyms(obligation: ColumnObligation, values: PermitValues) -> bool:
-    """Check whether a column's existing pseudonyms can be kept, instead of being pseudonymized again.
+    """Check whether values that already look like pseudonyms can be kept, instead of being pseudonymized again.
 
     The result depends on what the records of the step's inputs say about the column:
 
-    - If it was pseudonymized only with the key that the obligation requires, return `True`.
-    - If it was never pseudonymized, return `True` only if an AI agent wrote the values, because the agent already knows
-      them.
-    - If it was pseudonymized with another key, return `False` or raise an error.
+    - It was pseudonymized only with the key that the obligation requires: return `True`.
+    - It was never pseudonymized: return `True` only if an AI agent wrote the values. Keeping them tells the agent
+      nothing new.
+    - It was pseudonymized with another key: return `False`, except in the error cases below.
 
     Raises:
         `UnwritableError`: with the cause `pseudonyms_differ`, if another key was used and an agent wrote the values.
-            Also if this member created the pseudonyms itself, with a key that is outdated, is uncertain, or should have
-            been the shared key.
+            Also if this member created the pseudonyms and should recreate them. That is the case if the key is
+            outdated, if it is unclear which key was used, or if the obligation requires a key that is shared with
+            partners.
     """
     pseudonyms = find_column_pseudonyms(values.list_replaced_columns(), obligation.column)
     of_other_keys = [prior for prior in pseudonyms if not (prior.stays and prior.kind == obligation.value)]
@@ -491,7 +494,7 @@ def _truncate_date(value: object, obligation: ColumnObligation) -> int | str | N
 
 
 def _round_down(value: Any, obligation: ColumnObligation) -> object:
-    """Round a number down to a multiple of the obligation's step. A numeric string is returned as a string."""
+    """Round a number down to a multiple of the size that an obligation specifies. A numeric string stays a string."""
     step = int(obligation.value)
     if not isinstance(value, str):
         if value is None or not math.isfinite(value):
@@ -511,20 +514,20 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
 def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Callable[[Any], Any]:
     """Build the function that applies a row filter: it takes a column's values and returns which rows to keep.
 
-    A filter on a flag column keeps only the rows whose value is missing, empty, zero, false, or "no".
+    A filter can remove flagged rows. It then keeps only the rows whose flag is missing, empty, zero, false, or "no".
 
-    A filter that uses a filter list follows these rules:
+    A filter can instead look up each row's person ID in a filter list. It then follows these rules:
 
     - A row whose ID is missing or empty is never kept.
-    - If the list excludes people, an ID also matches after its spelling is normalized.
-    - A pseudonym is kept without a lookup if the list was applied before the column was pseudonymized.
+    - If the list names people to exclude, an ID also matches after its spelling is normalized.
+    - A row with a pseudonym is kept without a lookup if an upstream step applied the list before pseudonymizing.
 
-    The returned function raises `UnwritableError` if an AI agent wrote the values. It also does so if the list and the
+    The returned function raises `UnwritableError` if an AI agent wrote the IDs. It also does so if the list and the
     column can't be compared, because only one of them is pseudonymized or because they use different pseudonym keys.
 
     Raises:
         `UnwritableError`: with the cause `obligation_unmet` if the list is unavailable, or `obligation_column_invalid`
-            if the column was masked or generalized so that the list can't match it.
+            if the column's IDs were masked or generalized and so can't be looked up.
     """
     if obligation.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_false_flag, distinct.to_pylist())), pa.bool_())

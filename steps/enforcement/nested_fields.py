@@ -55,12 +55,16 @@ def find_allowed_flattened_columns(
 ) -> dict[str, str]:
     """Return the columns that a permit allows in a table whose nested fields were flattened by dlt or Sling.
 
-    Each column is mapped to its name in the materialization record. If the permit has no allowlist, a flattened column
-    such as `user__email` is allowed only if every part of its name is allowed. The bookkeeping columns that the tool
-    adds don't have to be listed in the permit, and may be mapped to an empty name.
+    These loading tools store the field `email` of the column `user` as a column named `user__email`. If the permit has
+    no allowlist, that column is allowed only if `user`, `email`, and `user__email` are all allowed.
+
+    The result maps each column to the name that the materialization record lists for it. The tool's own bookkeeping
+    columns are allowed even if the permit doesn't list them. If the record doesn't list such a column, its name in the
+    result is an empty string.
 
     Args:
-        path: for a child table, the nested field whose items the table stores. It is empty for the main table.
+        path: if the table stores the items of another table's nested list, the name of that list. Otherwise, an empty
+            string.
     """
     full_names = {column: NESTED_SEPARATOR.join(filter(None, (path, column))) for column in names}
     allowed = find_allowed_columns(list(full_names.values()), permitted, fold_name)

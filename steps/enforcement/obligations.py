@@ -105,7 +105,7 @@ class CountObligation:
 
 
 def map_person_id_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
-    """Map each column by which obligations count people to the temporary column for its normalized IDs."""
+    """Map each person ID column that the obligations use to the name of a temporary column for its normalized IDs."""
     names = sorted({obligation.person_column for obligation in obligations if obligation.person_column})
     return {name: f"{_PERSON_COLUMN_PREFIX}_{number}" for number, name in enumerate(names)}
 
@@ -118,15 +118,18 @@ def is_withholding_data(permitted: PermittedOutput) -> bool:
 
 
 def is_uninspected_export(permitted: PermittedOutput) -> bool:
-    """Check whether an output is an export that derives only from closed exports, and that Comity doesn't inspect."""
+    """Check whether an output is an export that Comity can't inspect, such as a step that only uploads data.
+
+    Such an export is allowed only if all of its inputs are closed exports.
+    """
     return permitted.export is not None and permitted.export.is_unseen
 
 
 def needs_restricting_engine(permitted: PermittedOutput) -> bool:
-    """Check whether enforcing a permit requires a database engine in which Comity can remove or change data.
+    """Check whether a permit can be enforced only by a database adapter that can remove or change data.
 
-    An export's allowlist alone doesn't require such an engine, because the table may already have only the listed
-    columns.
+    If the permit only has an export's allowlist, the result is `False`. Checking the table may then be enough, because
+    it may already have only the listed columns.
     """
     return bool(permitted.obligations) if permitted.has_allowlist else is_withholding_data(permitted)
 
@@ -172,10 +175,10 @@ def is_column_allowed(permitted: PermittedOutput, column: str) -> bool:
 
 
 def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[CountObligation]:
-    """Return the minimum group size and count obligations that can't be verified from the written table.
+    """Return the minimum group size and minimum count obligations that can't be verified from the written table.
 
-    An obligation can't be verified if the permit withholds one of its columns, or replaces the person IDs that it
-    counts. The result has one entry for each such column: a copy of the obligation that groups only by that column.
+    An obligation can't be verified if the permit withholds a column that the obligation reads, or masks the person IDs
+    that it counts. An obligation is returned once for each such column, with that column as its only grouping column.
     """
     obligations = permitted.obligations if has_person_count_obligation(permitted) else ()
     persons = map_person_id_columns(parse_count_obligations(obligations))

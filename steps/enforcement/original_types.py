@@ -70,13 +70,14 @@ def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
 def drop_columns_from_dicts(
     value: Any, permitted: PermittedOutput, names: Sequence[str], disallowed: Sequence[str]
 ) -> object:
-    """Remove the `disallowed` columns from a table that is a list of dicts or a dict of lists, and return a copy.
+    """Return a copy of a list of dicts, or of a dict of lists, without the columns named in `disallowed`.
 
-    This is supported only for columns that are disallowed because the policy doesn't list them.
+    This function only handles columns that are missing from the policy's list of columns. It can't enforce any other
+    restriction.
 
     Raises:
-        `UnwritableError`: if the table has another type, if no column would remain, or if the permit withholds data or
-            has obligations.
+        `UnwritableError`: if the table has another type, or if no column would remain. Also if the permit has
+            obligations or withholds data that the step requested to write.
     """
     kind, unlisted = value.__class__, frozenset(disallowed)
     if len(disallowed) < len(names) and not is_withholding_data(permitted):

@@ -211,11 +211,13 @@ def _is_ordered_dictionary(column: Any) -> bool:
 def _restrict_in_batches(
     tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
 ) -> RestrictedTable:
-    """Apply a permit lazily to a table's batches, using the group sizes that were counted in an earlier pass.
+    """Apply a permit to a table's batches lazily, given the group sizes from an earlier pass over the table.
 
-    The table may have changed since that pass, so the rows that are kept are counted again. After the last batch, the
-    iterator raises an error if a group turned out to be too small. For an export, it also raises an error if PII was
-    found in a text column.
+    The table may have changed since that pass, so the groups are counted again as the batches are returned. After the
+    last batch, the returned iterator raises an error in either of these cases:
+
+    - A group turned out to be below the permit's minimum size.
+    - The table is an export, and PII was found in a text column.
     """
     rest = iter(tables)
     head = next(rest)
@@ -301,9 +303,10 @@ def _compact_leaf(array: Any, _: int) -> Any:
 
 
 def count_groups(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
-    """Count the group sizes across all batches, and return a filter for the rows that `obligations` allow.
+    """Count the size of each group across a table's batches, and return a `GroupSizeFilter` for the table.
 
-    Each batch must have the obligations' columns and the person ID columns added by `add_person_id_columns`.
+    The filter removes the rows that fall below the minimums in `obligations`. Each batch must have the columns that
+    those obligations read, and the person ID columns added by `add_person_id_columns`.
     """
     groups = GroupSizeFilter(obligations)
     for table in tables:
@@ -447,9 +450,10 @@ def _sum_counts_by_group(table: Table) -> Table:
 
 
 def _find_low_counts(table: Table, obligation: CountObligation) -> tuple[Any, list[str]]:
-    """Return a mask of the rows whose count column is below the obligation's minimum, and those counts as strings.
+    """Find the rows whose value in a column of counts is below the minimum that an obligation sets.
 
-    A null count is treated as too low, because it doesn't prove that the minimum is met.
+    Return a boolean mask of those rows, and their counts as strings. A null count is treated as too low, because it
+    doesn't prove that the minimum is met.
     """
     numbers = cast_to_floats(table.column(obligation.column), obligation.column)
     low = ~(numbers >= obligation.minimum)

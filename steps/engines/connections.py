@@ -83,7 +83,10 @@ class ConnectedTable:
             return self.engine.get_dataset(name) if name is not None else None
 
     def has_partition_rows(self, partition_filter: PartitionFilter) -> bool:
-        """Check whether the table is known to contain rows of a partition. An empty filter returns `False`."""
+        """Check whether the table is known to contain any row that matches a partition's filter.
+
+        Return `False` if the filter is empty.
+        """
         with self.engine.open_read_transaction(f"Cannot read {self}"):
             if not partition_filter or self.engine.find_table(self.name) is None:
                 return False
@@ -123,7 +126,7 @@ class ConnectedTable:
         )
 
     def build_other_rows_subquery(self, partition_filters: Iterable[PartitionFilter], rows: str) -> str:
-        """Return a SQL subquery for the rows in `rows` that belong to none of the given partitions."""
+        """Return a SQL subquery that selects the rows of a table or query that are in none of the given partitions."""
         inside = " or ".join(
             f"({self.build_partition_condition(partition_filter, rows)})"
             for partition_filter in partition_filters

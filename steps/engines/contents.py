@@ -45,7 +45,7 @@ _DLT_PARENT_COLUMN: Final = "_dlt_parent_id"
 class EngineRows(TableToCheck):
     """A table or query in a database engine, wrapped so that it can be checked against a permit.
 
-    A column that contains only nulls is treated as a placeholder that preserves the table's schema.
+    A withheld column may still be present if it contains only nulls. Such a column merely preserves the table's schema.
     """
 
     def __init__(self, engine: Engine, rows: str, origin: RowOrigin, what: str = "The table") -> None:
@@ -134,10 +134,11 @@ class EngineRows(TableToCheck):
 
 
 def find_child_tables(engine: Engine, name: TableName) -> dict[str, str]:
-    """Return the quoted names of the child tables in which dlt stores a table's nested lists, keyed by field path.
+    """Find the child tables in which the loading tool dlt stores a table's nested lists.
 
-    A child table's name starts with its parent's name, but it must also have dlt's column that links to the parent row.
-    Otherwise, adding an unrelated table with a similar name would change which tables a reader finds.
+    Return their quoted names, keyed by the path of the nested field. A child table is recognized by two signs: its name
+    starts with the parent's name, and it has dlt's column that links to the parent row. The name alone isn't enough,
+    because an unrelated table could have a similar name.
     """
     prefix = name[-1] + NESTED_SEPARATOR
     paths = sorted(
@@ -160,11 +161,13 @@ def measure_rows(
     should_hash: bool = True,
     children: Mapping[str, str] | None = None,
 ) -> MeasuredVersion:
-    """Return the digest, row count, and columns of a table or query. The digest also covers the child tables.
+    """Return the digest, row count, and columns of a table or query.
 
     Args:
         is_applied: Whether Comity applied the permit to the rows, as opposed to only checking them.
         should_hash: Whether to compute a digest. If not, the rows are only counted.
+        children: The separate tables in which the loading tool dlt stores this table's nested lists. The digest covers
+            them too.
     """
     media_type, types = (
         build_engine_media_type(engine.dialect, is_applied=is_applied),
@@ -189,9 +192,9 @@ def measure_rows(
 def measure_partition_as(
     target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> MeasuredVersion:
-    """Hash one partition with the method that `media_type` specifies, so that it can be compared with its record.
+    """Hash one partition of a table, so that the digest can be compared with its materialization record.
 
-    Call this function inside a transaction.
+    `media_type` comes from that record, and determines the hashing method. Call this function inside a transaction.
 
     Raises:
         `FileMissingError`: if the table doesn't exist.

@@ -242,7 +242,7 @@ class Engine(ABC):
 
     @abstractmethod
     def get_type_family(self, name: str) -> TypeFamily:
-        """Return the family, such as `text` or `time`, that one of the engine's type names belongs to."""
+        """Classify one of the engine's SQL type names into a general category, such as `text` or `time`."""
 
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
         """Return a safe replacement type for each column whose type definition contains data values.
@@ -337,7 +337,7 @@ class Engine(ABC):
     def find_replace_blocker(self, name: TableName) -> str:
         """Return the reason why a table's rows can't be replaced, or an empty string if they can.
 
-        Rows also can't be replaced if doing so would modify another table.
+        One such reason is that replacing the rows would also modify another table.
         """
 
     def get_not_null_columns(self, name: TableName) -> set[str]:
@@ -362,10 +362,10 @@ class Engine(ABC):
         """Make other writers to a table wait until this transaction ends. The table may not exist yet."""
 
     def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need no preparation
-        """Prepare a table for statements that delete or update rows.
+        """Make any change to a table's settings that the engine requires before rows can be deleted or updated.
 
         Raises:
-            `UnwritableError`: if the table's owner has to do the preparation.
+            `UnwritableError`: if only the table's owner in the database can make that change.
         """
 
     def needs_staging(self, name: TableName | None, query: str) -> bool:

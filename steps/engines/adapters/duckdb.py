@@ -224,10 +224,10 @@ class DuckDBEngine(Engine):
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """Sort a table's row hashes, split them into fixed-size groups, and return each group's SHA-256 and size.
 
-        The groups are consecutive slices of the sorted hashes, so duplicate rows can't make a group larger. Each group
-        is hashed in Python as it is fetched, because DuckDB can spill a sort to disk but can't spill a string
-        aggregation. Rows are fetched without Arrow, because importing Arrow takes as much time as it would save on a
-        million rows.
+        The groups are consecutive slices of the sorted hashes, so even a table with many duplicate rows has no
+        oversized group. The groups are hashed in Python instead of SQL, because DuckDB can spill a sort to disk but
+        can't spill a string aggregation. Rows are fetched without Arrow, because even for a million rows, importing
+        Arrow costs as much time as it saves.
         """
         cells = ", ".join(
             _build_cell_concat_args(self.quote_identifier(name), kind) for name, kind in types.items()
@@ -335,11 +335,11 @@ class DuckDBEngine(Engine):
         self._locks.enter_context(_WRITE_LOCKS.setdefault(self.fold_case(name[-1]), threading.Lock()))
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        """Replace the table's rows that match the SQL condition `where`, or all rows if it is empty.
+        """Replace a table's rows that match the SQL condition `where`, or all rows if `where` is empty.
 
-        The new rows come from `staged`, which is a table or a query. If it is a query and the target table has no
-        index, the new rows are inserted before the old ones are deleted. The query can then read the target table
-        without a temporary copy.
+        The new rows come from `staged`, which is a table or a query. A query may read the target table, so it has to
+        run before the old rows are deleted. If the target table has no index, the query's rows are inserted first.
+        Otherwise, they go through a temporary table.
         """
         table, names = self.quote_table_name(name), map(self.fold_case, columns)
         self._constraints = self.run(

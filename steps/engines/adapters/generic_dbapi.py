@@ -138,9 +138,10 @@ class GenericDbApiEngine(Engine):
                 raise
 
     def _finish_transaction(self, statement: str) -> None:
-        """Commit or roll back, also sending the SQL statement if the transaction began with an explicit `begin`.
+        """Commit or roll back the transaction by calling the driver's `commit` or `rollback` method.
 
-        A driver in autocommit mode may ignore its own `commit` and `rollback` methods.
+        A driver in autocommit mode may ignore those methods. If the transaction began with an explicit SQL `begin`, the
+        SQL `commit` or `rollback` is therefore sent as well.
         """
         has_begun, self._has_begun = self._has_begun, False
         if has_begun:

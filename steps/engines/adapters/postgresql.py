@@ -619,9 +619,9 @@ class PostgreSQLEngine(Engine):
     def _replace_without_staging(self, table: str, columns: str, rows: str) -> None:
         """Replace a table's rows with a query's result in one statement, so that the query still sees the old rows.
 
-        The query must not be able to write, so the statement switches the transaction to read-only in an `OFFSET`
-        expression. That expression waits until the old rows are deleted, and PostgreSQL evaluates it before the query
-        produces its first row.
+        The query comes from the step and must not be able to write. The statement therefore includes an `OFFSET`
+        expression that switches the transaction to read-only. PostgreSQL evaluates that expression after the old rows
+        are deleted, and before the query produces its first row.
         """
         self.allow_deletes(table)
         self._execute(
@@ -686,10 +686,13 @@ class PostgreSQLEngine(Engine):
 
 
 def _describe_replica_identity_problem(keyless_tables: Sequence[tuple[Any, ...]]) -> str:
-    """Explain why `REPLICA IDENTITY FULL` won't work for one of the tables, or return "" if it works for all.
+    """Explain why `REPLICA IDENTITY FULL` can't be used for a replicated table that has no key.
+
+    PostgreSQL needs that setting to delete rows from such a table. Return an empty string if the setting works for all
+    of the given tables.
 
     Args:
-        keyless_tables: the rows returned by `_MISSING_REPLICA_IDENTITY_SQL`.
+        keyless_tables: the tables to check, as rows returned by the query `_MISSING_REPLICA_IDENTITY_SQL`.
     """
     for table, _, reason in keyless_tables:
         if reason:

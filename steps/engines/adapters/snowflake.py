@@ -80,10 +80,10 @@ class SnowflakeEngine(GenericDbApiEngine):
     """The name of the table that the transaction has written, and the SQL that refers to its new rows."""
 
     def quote_table_name(self, name: TableName) -> str:
-        """Return a table's quoted name, or a reference to the new rows if this transaction wrote the table.
+        """Return the SQL that refers to a table, which is normally the table's quoted name.
 
-        The reference lets a writer hash exactly the rows that it inserted, even if another writer has changed the table
-        since.
+        If this transaction has written the table, the SQL refers only to the newly written rows. Comity can then hash
+        exactly the rows that it inserted, even if another connection has changed the table since.
         """
         is_written = self._last_write[0] and self._last_write[0] == self._qualify_table_name(name)
         return self._last_write[1] if is_written else super().quote_table_name(name)

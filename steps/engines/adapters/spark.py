@@ -323,9 +323,9 @@ class SparkEngine(Engine):
         return [(digest, int(count)) for digest, count in groups]
 
     def _build_task_count_hint(self, rows: str) -> str:
-        """Return the task count for the `repartition` hint of the digest query, followed by a comma.
+        """Choose how many Spark tasks should hash a table, and return the number as SQL for a `repartition` hint.
 
-        Return an empty string to let Spark choose the number of tasks.
+        The number is followed by a comma. An empty string lets Spark choose the number of tasks.
         """
         ((plan,),) = self.run(f"explain cost select * from {rows} comity_rows")
         # Counting the rows isn't worth a Spark job if the estimated size is small or unknown.
