@@ -19,11 +19,11 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 def defer_column_reports(
     permitted: PermittedOutput | None, report: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
-    """Collect an export's column descriptions during a write, and pass them to the function `report` afterward.
+    """Collect an export's column descriptions during a database write, and report them after the write.
 
-    This context manager yields the callback that `publishing.publish_query` calls to collect the columns. It yields
-    `None` if the output isn't an export. Reporting is delayed until the block exits, when the database engine is no
-    longer in use.
+    This context manager yields the callback that collects the descriptions, to be passed to `publishing.publish_query`.
+    It yields `None` if the output isn't an export. When the block exits and the database engine is no longer in use,
+    the descriptions are passed to the function `report`.
     """
     if permitted is None or permitted.export is None:
         yield None
@@ -39,8 +39,8 @@ def defer_column_reports(
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
     """Describe the columns of an export's query, so that `comity policy review` can show them to the user.
 
-    The query is run only to profile a column's values. A profile is needed if the policy hasn't decided whether to
-    export the column, and the node doesn't have a profile of it yet.
+    The query is run only if some column needs a profile, which is a summary of its values. A column needs one if the
+    policy doesn't say whether to export it, and the node has no profile of it yet.
     """
     from comity.steps.engines.column_shapes import profile_query_columns
 

@@ -1,4 +1,4 @@
-"""Finds columns of a query that contain classified data but would be recorded without that class.
+"""Finds query columns that inherit a class, such as `personal`, but would be recorded without it.
 
 A permit is based only on column names and on the lineage that was declared or predicted before the run, so it can miss
 a derived column. This module traces the actual lineage from the query's SQL and the columns of its tables.
@@ -36,13 +36,14 @@ from comity.steps.tables.formats import build_unwritable_error
 
 
 def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
-    """Extend a permit to withhold the columns that a query's SQL derives from a withheld class of data.
+    """Return a query's permit, extended to withhold columns that are derived from withheld data.
 
-    Return the extended permit.
+    The query's SQL shows which input columns each column is derived from, and therefore which classes it inherits. If
+    the permit withholds one of those classes, the column is withheld too.
 
     Raises:
-        `UnwritableError`: if a column would be recorded without a class that it inherits from an input column. For a
-            permit without a column allowlist, also if a column would expose the original values of a masked column.
+        `UnwritableError`: if a column would be recorded without a class that it inherits. Also if the permit has no
+            column allowlist and a column would expose the original values of a masked column.
     """
     require_allowlist(permitted, list(engine.get_column_types(rows)) if permitted.has_allowlist else ())
     earlier = [
@@ -104,16 +105,18 @@ def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
 def propagate_withheld_classes(
     lineage: SqlSources, permitted: PermittedOutput, engine: Engine, format_remedy: Callable[[str], str]
 ) -> PermittedOutput:
-    """Return a copy of a permit that also withholds the columns that are derived from a withheld class of data.
+    """Return a copy of a permit that also withholds each query column that inherits a withheld class.
+
+    A column inherits the classes of the input columns that it is derived from.
 
     Args:
         lineage: The input columns from which each of a query's columns is derived.
         format_remedy: Takes a class, and returns advice on how to assign that class to a column.
 
     Raises:
-        `UnwritableError`: if a column would be recorded without a class that it inherits, and can't be withheld
-            instead. A column can't be withheld if the permit doesn't withhold the class, or if the step declared the
-            column.
+        `UnwritableError`: if a column's record would omit an inherited class, and the column can't be withheld instead.
+            It can't be withheld if the permit doesn't withhold that class, or if the step declared the column as part
+            of its output.
     """
     withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
     classes = [

@@ -49,12 +49,12 @@ in place because it has no rows or has a statistics target of 0.
 
 
 def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -> list[str]:
-    """Remove values that a permit doesn't allow from the samples in a table's PostgreSQL planner statistics.
+    """Remove withheld values from the sample values that PostgreSQL keeps in a table's planner statistics.
 
-    The write to the table must already be committed. Return warnings if some of the values may remain.
+    The write to the table must already be committed. Return warnings if some withheld values may remain.
 
     Args:
-        rows: A table or query with the same columns as the table, which is used to look up their names and types.
+        rows: A table or query with the same columns as the table. It is used to look up the column names and types.
     """
     engine, allowed = rows.engine, rows.get_allowed_columns(permitted)
     nested = find_unrestrictable_columns(

@@ -47,7 +47,10 @@ _UNRESTRICTED_PERMIT = PermittedOutput("", "", "execute", [], all_columns=True)
 
 @dataclass(frozen=True, slots=True)
 class PublishResult:
-    """The hashed content of each replaced partition, and what was withheld. Both are empty if there is no permit."""
+    """The result of writing a query to a table: the digest of each replaced partition, and what was withheld.
+
+    Both fields are empty if the write had no permit.
+    """
 
     contents: Mapping[str, MeasuredVersion]
     restricted: RestrictedTable | None = None
@@ -155,10 +158,10 @@ def _report_columns_and_refine_permit(
     report_columns: Callable[[Engine, str], None] | None,
     failure_message: str,
 ) -> PermittedOutput:
-    """Report a query's columns, and extend its permit to withhold columns that are derived from withheld data.
+    """Report an export's columns for policy review, and return a refined permit for the query.
 
-    Return the extended permit. If the engine fails while the columns are reported, the error message starts with
-    `failure_message`.
+    The refined permit also withholds any columns that the query derives from withheld data. If the engine fails while
+    the columns are reported, the error message starts with `failure_message`.
     """
     # Import lazily, because steps without a query don't need the SQL tracing code.
     from comity.steps.engines.lost_classes import refine_permit_for_query
@@ -302,8 +305,8 @@ def _stage_permitted_rows(
 ) -> str:
     """Return a SQL table expression for the permitted rows of a query, ready to insert into the target table.
 
-    If the target table exists, the expression has the same columns. The rows are first written to a temporary table if
-    they have to be checked, or if the engine requires it.
+    If the target table exists, the expression has that table's columns. The rows go through a temporary table if they
+    must be checked before they are inserted, or if the engine requires it.
     """
     engine, query = target.engine, restricted_query.build_select()
     if name is not None:

@@ -23,9 +23,10 @@ def is_table_media_type(media_type: str) -> bool:
 def load_and_measure_partition(
     target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> tuple[MeasuredVersion, object]:
-    """Return the hashed content of one partition together with its rows, both read in the same transaction.
+    """Load one partition of a table and compute its digest, both in the same transaction.
 
-    `media_type` determines how the rows are hashed, as in `measure_for_verification`.
+    Return the digest information and the rows. `media_type` comes from the partition's materialization record, and
+    determines the hashing method.
     """
     engine = target.engine
     with engine.open_read_transaction(f"Cannot read {target}"):

@@ -100,11 +100,11 @@ def restrict_query(
 ) -> RestrictedQuery:
     """Apply a permit to a table or query in SQL.
 
-    If the permit has obligations, the query may be run immediately, into temporary tables.
+    If the permit has obligations, this function may run the query immediately and store the rows in temporary tables.
 
     Args:
-        for_view: Whether the result has to work without temporary tables, as a view's query does. The permit must then
-            have no masks or row filters, and no group size that counts distinct people.
+        for_view: Whether the resulting SQL is for a view, and so can't use temporary tables. The permit must then have
+            no masks, no row filters, and no minimum group size that counts distinct people.
         replaces: The table that the result will be written to, if that table exists.
 
     Raises:
@@ -228,7 +228,7 @@ def _build_pseudonym_or_null_sql(engine: Engine, name: str) -> str:
 def build_withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
     """Build the report of the columns and rows that a permit withheld in a database engine.
 
-    The rows that all obligations removed are counted together, in a single entry.
+    The report has one total of removed rows, instead of a count for each obligation.
     """
     filters = [
         (condition.code, name)
@@ -255,11 +255,12 @@ def _filter_and_mask_rows(
     values: PermitValues,
     groups: Sequence[CountObligation],
 ) -> str:
-    """Return SQL for the rows that pass all row filters, with their values masked.
+    """Return SQL that applies a permit's row filters to a table or query, and then masks the remaining rows.
 
-    Later filters and masks never receive a row that was filtered out. If a minimum group size counts distinct people,
-    the result also has a temporary column of normalized IDs for each person ID column. Those IDs are computed before
-    masking.
+    A row that one filter removes never reaches a later filter or a mask.
+
+    A minimum group size may count distinct people. In that case, the result also has a temporary copy of each person ID
+    column, with the IDs normalized and unmasked.
     """
     persons = map_person_id_columns(groups)
     if not changes and not persons:
@@ -351,10 +352,13 @@ def remove_small_groups(
     *,
     for_view: bool,
 ) -> str:
-    """Return SQL for the rows that meet the obligations about group sizes and counts, using as many passes as needed.
+    """Return SQL that removes the rows that fall below a permit's minimum group sizes or minimum counts.
+
+    Removing one group can make another too small, so the removal is repeated until all minimums are met.
 
     Raises:
-        `UnwritableError`: if the rows lack a required column, or the passes don't converge.
+        `UnwritableError`: if the rows lack a required column, or some group is still too small after the last allowed
+            pass.
     """
     require_count_columns(types, obligations)
     _require_numeric_counts(engine, rows, types, obligations)
@@ -395,7 +399,11 @@ def filter_by_count_obligations(
 def count_rows_below_minimum(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> int:
-    """Return the number of rows that are in a group that is too small, or whose count column is below its minimum."""
+    """Count the rows that violate a minimum group size or minimum count obligation.
+
+    A row violates the first kind if its group is too small, and the second if its value in a column of counts is too
+    low.
+    """
     _require_numeric_counts(engine, rows, types, obligations)
     keep_flag = " * ".join(
         _build_count_test_sql(engine, types, obligation, map_person_id_columns(obligations))

@@ -1,7 +1,8 @@
-"""Checks a table that a step or dlt writes directly, before and after the step runs, without changing its rows.
+"""Checks a table that a step writes directly, before and after the step runs, without changing its rows.
 
-Loaders store nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
-Both count as parts of the table, as do the copies that dlt leaves in its staging schema.
+The step may use a loading tool such as dlt. These tools store nested fields in columns such as `user__email`, and
+nested lists in child tables such as `issues__labels`. The checks cover those columns and child tables, and the copies
+that dlt leaves in its staging schema.
 """
 
 from __future__ import annotations
@@ -237,12 +238,12 @@ def _reject_writes_outside_partitions(
 ) -> None:
     """Raise an error if there are signs that the step wrote rows outside its own partitions.
 
-    Other runs may write their own partitions at the same time, so a change to the rest of the table isn't enough. Only
-    these signs count:
+    Other runs may write their own partitions at the same time, so a change to the rest of the table isn't enough. The
+    error is raised only in these cases:
 
-    - One of the step's partitions is empty, and the rest of the table has gained rows.
-    - One of the step's partitions is empty, and the rest of the table violates an obligation.
-    - The rest of the table violates an obligation, although it complied before the step ran.
+    - One of the step's partitions is empty, and the rest of the table either has gained rows or violates the permit's
+      obligations.
+    - The rest of the table violates the permit's obligations, although it complied before the step ran.
     """
     engine, written = target.engine, before.written or list(partitions.values())
     if not all(written):
@@ -275,7 +276,8 @@ def _open_inspection_transaction(
     """Return a read-only transaction for inspecting a table that a step writes directly.
 
     Raises:
-        `UnwritableError`: if the permit requires a digest or a check that this table can't provide.
+        `UnwritableError`: if the table has hashing turned off although the permit requires a digest, or if the table's
+            engine can't verify the permit's restrictions.
     """
     engine = target.engine
     require_digest_setting_allowed(target, permitted)
@@ -305,7 +307,11 @@ def _query_dlt_load_id(engine: Engine, rows: str, aggregate: str) -> str:
 def _iter_table_and_children(
     engine: Engine, name: TableName, other_tables: Iterable[str]
 ) -> Iterator[tuple[str, TableName]]:
-    """Yield `(path, name)` for a table and for each table whose name marks it as a child of that table."""
+    """Yield a table and the child tables in which loading tools such as dlt store its nested lists.
+
+    Child tables are recognized by name. Each item is a pair of the nested field's path and the table's name. For
+    `issues__labels`, a child of `issues`, the path is `labels`. For the main table, the path is empty.
+    """
     yield "", name
     prefix, children = name[-1] + NESTED_SEPARATOR, find_child_tables(engine, name)
     prefixed_tables = sorted(table for table in engine.list_sibling_tables(name) if table.startswith(prefix))
@@ -404,8 +410,8 @@ def _find_row_violation(
 def _build_violation_error(problem: CodedReason, fix: str) -> UnwritableError:
     """Build the error for a permit violation in a table that the step wrote directly.
 
-    The offending data remains in the table. A cause code that starts with `staged_` would imply that the data was
-    discarded, so it is replaced with `column_not_permitted`.
+    If the violation's cause code starts with `staged_`, it is replaced with `column_not_permitted`. Codes with that
+    prefix imply that the offending data was discarded, but here the data remains in the table.
     """
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
     return build_unwritable_error(code, problem.message, fix, **problem.parameters)

@@ -120,10 +120,13 @@ def _list_running_files(caller: FrameType) -> set[str]:
 
 
 def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
-    """List the project's files on the call stack, from the calling frame outward to the first module-level frame.
+    """List the project's files on the call stack, from the calling frame outward.
 
-    The list ends early at the first frame in a library, unless `past_libraries` is set. It also ends at code that has
-    no file, which is listed as `None`.
+    The list ends at whichever of these comes first:
+
+    - A frame that runs a module's top-level code.
+    - A frame in a library, unless `past_libraries` is set.
+    - Code that has no file, which is listed as `None`.
     """
     files: list[Path | None] = []
     package = find_code_root(Path(str(caller.f_globals.get("__file__"))))
@@ -144,11 +147,13 @@ def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> li
 def attach_step_source(
     request: StepRequest, measurement: CodeMeasurement, caller: FrameType
 ) -> tuple[StepRequest, CodeMeasurement]:
-    """Return the step's request and code measurement with the step's source files added for code review.
+    """Add a step's source files to its request and its code measurement, for use in code review.
 
-    The source files are found by following imports from a starting file on the call stack. That is the nearest file
-    that mentions every output, or the outermost file if none does. Nothing is added if the code has no file, can't be
-    read, or may have been edited since this process loaded it.
+    Return the updated request and measurement. The source files are found by following imports from one file on the
+    call stack. That file is the innermost one that mentions the names of all outputs, or the outermost one if none
+    does.
+
+    Nothing is added if the code has no file, can't be read, or may have been edited since this process loaded it.
     """
     files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in request.outputs}
     with contextlib.suppress(ConfigError, OSError):

@@ -66,7 +66,7 @@ def find_code_files(
 ) -> dict[str, Path]:
     """Return the code files under `root`, keyed by relative path.
 
-    A directory that contains one of the paths in `in_use` is never skipped as data.
+    Directories that appear to contain data are skipped, unless they contain one of the paths in `in_use`.
     """
     files: dict[str, Path] = {}
     _collect_code_files(root, "", in_use, files, suffixes, in_dbt=False)

@@ -102,7 +102,10 @@ class DbtSources:
         )
 
     def get_file_lists(self, name: str) -> list[dict[str, str]]:
-        """Return two mappings from path to digest: the files that all models share, and this model's own files."""
+        """Return the source files of a dbt model, as two mappings from path to digest.
+
+        The first mapping has the files that all models share, and the second has the model's own files.
+        """
         return [
             self._shared_files,
             self._collect_reachable_files(self._resources[name], None if name else set(self._inlined)),
@@ -115,10 +118,10 @@ class DbtSources:
         return "/".join(_QUOTED_NAME.findall(resource.get_setting("asset_key")) or [*schema[:1], name])
 
     def get_node_file_lists(self, manifest: Mapping[str, Any], model: str) -> list[dict[str, str]] | None:
-        """Return the digests of a dbt node's source files, as two mappings: shared files and the node's own files.
+        """Return the source files of a model in dbt's manifest, as two mappings from path to digest.
 
-        The shared files are those that all models use. Return `None` if dbt's manifest shows that the node is compiled
-        from a file that is in neither mapping.
+        The first mapping has the files that all models share, and the second has the model's own files. Return `None`
+        if the mappings are incomplete, meaning that the manifest shows another file that the model is compiled from.
         """
         node = manifest["nodes"][model]
         file_lists = self.get_file_lists(

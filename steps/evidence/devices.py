@@ -39,14 +39,17 @@ class AttestationDevice(Protocol):
     kind: Hardware
 
     def get_identity(self) -> tuple[bytes, bytes]:
-        """Return a TPM's endorsement certificate and the `TPMT_PUBLIC` of its attestation key. Either may be empty."""
+        """Return what identifies a TPM: its manufacturer's (endorsement) certificate and its attestation key.
+
+        The key is the public part, encoded as a `TPMT_PUBLIC` structure. Either value may be empty.
+        """
         ...
 
     def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
         """Return attestation evidence that contains the verifier's challenge, `nonce`.
 
-        `wrapped` lists encrypted secrets. If the device is a TPM, the evidence also includes each secret that it can
-        decrypt.
+        `wrapped` lists secrets that were encrypted for a TPM. If this device is a TPM, the evidence also includes the
+        plaintext of each secret that the TPM can decrypt.
         """
         ...
 

@@ -40,7 +40,7 @@ class DirectWrite:
 
 
 def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
-    """Return the calls that write data in a function and in the project code that the function uses.
+    """Find the calls that write data, searching a function and any project code that the function uses.
 
     The list is empty if the function's source isn't available.
     """

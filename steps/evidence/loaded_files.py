@@ -1,4 +1,4 @@
-"""Detects loaded files that change during a step, and finds project code outside the code location.
+"""Detects changes to loaded code files during a step, and finds project code outside the measured directory.
 
 A changed file is reported with the cause `context_drifted`.
 """

@@ -82,9 +82,10 @@ _TO_SPACES: Final = bytes.maketrans(_TOKEN_SEPARATORS, b" " * len(_TOKEN_SEPARAT
 
 @dataclass(frozen=True, slots=True)
 class CodeMeasurement:
-    """A measurement of a project's code: the hex digest of the Python files that may run, and their number.
+    """The hash of a project's code: the hex digest of the Python files that may run, and the number of those files.
 
-    For a notebook, `cells` is the digest of its cells, which count as one additional file. Otherwise, `cells` is empty.
+    For a notebook, `cells` is the digest of the notebook's cells, which together count as one additional file. For
+    other code, `cells` is empty.
     """
 
     root: Path
@@ -110,12 +111,12 @@ class CodeMeasurement:
     """The external files that weren't loaded yet but may be read later."""
 
     def get_runnable_paths(self) -> set[str]:
-        """Return the absolute paths of the files under the code root that may run."""
+        """Return the absolute paths of the files in the measured directory that the process has loaded or may load."""
         root = os.path.realpath(self.root).rstrip(os.sep)
         return {f"{root}/{name}" for name in self._loaded_files.union(self._unloaded_digests)}
 
     def with_external_files(self, paths: set[str]) -> CodeMeasurement:
-        """Return a copy of the measurement that also covers project files outside the code root.
+        """Return a copy of this code measurement that also covers project files outside the measured directory.
 
         The digest uses package-relative file names, because absolute paths differ between hosts.
         """
@@ -224,12 +225,13 @@ def _resolve_absolute_file(file: str) -> str:
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:
     """Hash the Python files under `root` that may run, and the SQL and YAML files of any dbt projects there.
 
-    A Python file may run if this process has loaded it, or if other code that may run mentions its name. An unused file
-    therefore doesn't affect the digest. If the process has loaded nothing from `root`, every file counts.
+    The files that may run are those that this process has loaded, plus those whose names the loaded files mention, and
+    so on recursively. An unused file therefore doesn't affect the digest. If the process has loaded nothing from
+    `root`, every file is hashed.
 
     Args:
         cells: the cells that a notebook has run.
-        main: the file that creates the definitions. It doesn't have to be a module.
+        main: the file that defines the pipeline. It doesn't have to be an imported module.
 
     Raises:
         `ConfigError`: if `root` isn't a directory, a file can't be read, or the limit on files or bytes is exceeded.
@@ -309,13 +311,16 @@ def hash_code_files(
 def measure_distributions(
     search_path: Sequence[str], suspects: Container[str] = ()
 ) -> DistributionsMeasurement:
-    """Hash the `RECORD` file of every distribution on an import path, and any code edited since installation.
+    """Hash the Python packages that are installed on an import path.
+
+    The hash covers each package's `RECORD` file, in which pip lists the installed files and their hashes. It also
+    covers any code that was edited after installation.
 
     Args:
-        suspects: files to compare with their `RECORD` entries even if their size and timestamp look unchanged.
+        suspects: files to check for edits even if their size and timestamp look unchanged.
 
     Raises:
-        `ConfigError`: if a `RECORD` can't be read, or there are more than `DISTRIBUTIONS_MAX` distributions.
+        `ConfigError`: if a `RECORD` can't be read, or there are more than `DISTRIBUTIONS_MAX` packages.
     """
     recorded: set[tuple[str, str, bytes]] = set()
     edited: set[tuple[str, str, bytes]] = set()
@@ -340,7 +345,10 @@ def measure_distributions(
 
 @dataclass(slots=True)
 class _InstallDirectory:
-    """A directory of installed packages, with its `RECORD` rows and the files that may have been edited."""
+    """A directory of installed packages, which is checked for files that were edited after installation.
+
+    It collects the rows of pip's `RECORD` files, and the names of the files that may have been edited.
+    """
 
     directory: str
     suspects: Container[str]
@@ -401,9 +409,10 @@ def export_distributions_to_env() -> None:
 
 
 def inherit_distributions_from_env() -> None:
-    """Reuse the parent run's measurement of installed distributions in a step's process, if it is still valid.
+    """In a step's process, reuse the hash of the installed packages that the parent process computed.
 
-    The measurement is valid if it is recent and no `RECORD` file or loaded module has been touched since.
+    The hash is reused only if it is recent, and if no package's `RECORD` file and no loaded module has been touched
+    since it was computed.
     """
     with contextlib.suppress(ValueError):
         records, at_ns, digest, count = os.environ.get(MEASUREMENT_VARIABLE, "").split()
@@ -546,9 +555,9 @@ def _hash_mentioned_files(
 ) -> dict[str, bytes]:
     """Hash the code files that this process hasn't loaded yet but may read later.
 
-    A file may be read later if the code mentions its name, or if it belongs to a dbt project. `tokens` is the set of
-    identifier-like words in the code that has been hashed so far. The words of each newly hashed file are added to that
-    set, so indirect mentions are followed too.
+    A file may be read later if it belongs to a dbt project, or if code that is already hashed mentions its name. The
+    set `tokens` contains the words of that code. Each newly hashed file adds its own words to the set, so the files
+    that it mentions are hashed too.
     """
     remaining = {name: path for name, path in files.items() if name not in loaded}
     digests: dict[str, bytes] = {}

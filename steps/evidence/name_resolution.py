@@ -19,7 +19,7 @@ _DEPTH_MAX: Final = 8
 class NameResolver:
     """A best-effort resolver that finds what the names in Python code refer to, without running the code.
 
-    A name that refers to an object may resolve to that object's class instead.
+    For a name that refers to an instance, the resolver may return the instance's class instead.
     """
 
     def __init__(self, values: dict[str, Any], nodes: Sequence[ast.AST] = ()) -> None:

@@ -89,7 +89,7 @@ class ScannedFile:
 
     @property
     def may_store_arguments(self) -> bool:
-        """Whether the file's code may store objects that are passed to it, as a registry does."""
+        """Whether the file's code may keep objects that other code passes in, as a plugin registry does."""
         return _STORES_VALUE.search(self.code) is not None
 
 

@@ -67,9 +67,10 @@ def build_source_manifest(sources: Mapping[str, Sequence[dict[str, str]]]) -> So
 def attach_sources(
     request: StepRequest, code: CodeMeasurement, sources: Mapping[str, AssetSource]
 ) -> tuple[StepRequest, CodeMeasurement]:
-    """Return copies of a step's request and code measurement that include the source files of its outputs.
+    """Add the source files of a step's outputs to copies of the step's request and code measurement.
 
-    The new measurement also reports a change when one of those source files changes.
+    Return both copies. When the returned measurement is later checked for code changes, those source files are checked
+    too.
     """
     spec = build_source_manifest({name: source.file_lists for name, source in sources.items()})
     source_checks = list(dict.fromkeys(source.find_changed_file for source in sources.values()))
@@ -135,7 +136,7 @@ class ProjectCode:
 
     @cached_property
     def shared_files(self) -> set[str]:
-        """The files that are part of every asset's source."""
+        """The files that count as source code for every asset in the project."""
         files, new_files = (
             set[str](),
             {self.entry, *(path for path in self.reachable if self.get_scanned_file(path).has_side_effects)},
@@ -156,10 +157,10 @@ class ProjectCode:
     def _is_importing_helper_code(
         self, path: str, edge: tuple[str, str, str], importing_files: set[str]
     ) -> bool:
-        """Check whether an import may be used for helper code, rather than only for Dagster definitions.
+        """Check whether an import may bring in helper code, rather than only Dagster definitions.
 
-        Definitions are assets, jobs, checks, sensors, and schedules. If the import refers to a whole module, the code
-        in `importing_files` is searched for uses of the module's other names.
+        Dagster definitions are assets, jobs, checks, sensors, and schedules. An import of a whole module counts as
+        helper code if the files in `importing_files` use anything from the module other than those definitions.
         """
         (target, name, alias), defined = edge, self._find_definition_names(edge[0])
         if not defined or name not in ("", "*"):
@@ -207,8 +208,8 @@ class ProjectCode:
     def build_source(self, roots: Iterable[str]) -> AssetSource:
         """List an asset's source files for code review, starting from the files in `roots` and following imports.
 
-        The result has one list for the files that all assets share, and a separate list for each other file. When many
-        assets are launched together, each file then has to be included only once.
+        The files that all assets share are returned as one list, and every other file as its own one-item list. A
+        request for many assets stores identical lists only once, so this grouping avoids repeating any file.
         """
         files = self.collect_dependencies(roots)
         while registering_files := [
@@ -226,9 +227,10 @@ class ProjectCode:
 
     @cached_property
     def _registries_by_file(self) -> dict[str, set[str]]:
-        """For each file that may add code to a registry when it is imported, the files that may hold that registry.
+        """Maps each file that may register code on import to the files that may contain the registry.
 
-        For example, a file may use an imported decorator that stores the decorated function.
+        For example, a file may apply an imported decorator that stores the decorated function. The file then maps to
+        the files where that function may be stored.
         """
         find_registries = cache(self._find_registry_files)
         registries: dict[str, set[str]] = {}

@@ -114,10 +114,10 @@ def find_asset_sources(
 
 @dataclass(frozen=True, slots=True)
 class _AssetProducer:
-    """A piece of code in a checkout that may produce assets.
+    """A piece of code in a repository checkout that may produce assets.
 
-    `names` contains the asset names that the code declares, without prefixes. It includes an empty string if some names
-    are computed at runtime.
+    `names` contains the asset names that the code declares, without their key prefixes. If the code also computes asset
+    names at runtime, `names` includes an empty string.
     """
 
     code: ProjectCode

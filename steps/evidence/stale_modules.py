@@ -30,8 +30,9 @@ _READ_ONLY_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", 
 def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) -> bool:
     """Check whether a module's source file has been edited since the module was loaded.
 
-    The module is given by its globals. Some differences can have another cause, such as a tool that rewrites code on
-    import. If only such differences are found, return the value of the `if_in_doubt` argument.
+    The loaded module, which is passed as its globals, is compared with the file. Some differences don't prove an edit,
+    because a tool may have rewritten the code on import, for example. If all differences are of that kind, return the
+    value of the `if_in_doubt` argument.
     """
     if not if_in_doubt and type(module_globals.get("__loader__")) is not SourceFileLoader:
         return False
@@ -100,7 +101,10 @@ def _get_nested_values(value: object, module_name: object) -> Iterable[object]:
 
 
 def _find_top_level_literals(tree: ast.Module) -> dict[str, object]:
-    """Return the literal that is last assigned to each top-level name, except `None` and empty placeholders."""
+    """Map each top-level name in a module to the literal value of its last assignment.
+
+    A name is omitted if that value isn't a literal, or is `None` or an empty list, dictionary, or set.
+    """
     expressions: dict[str, ast.expr] = {}
     for statement in tree.body:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
@@ -114,7 +118,10 @@ def _find_top_level_literals(tree: ast.Module) -> dict[str, object]:
 
 
 def _find_mutable_names(tree: ast.Module) -> set[str]:
-    """Return the names that a module assigns more than once, or whose lists and dictionaries it may modify."""
+    """Return the names in a module whose values may change after their first assignment.
+
+    A value may change if the name is assigned again, or if the code may modify the list or dictionary in place.
+    """
     changes = Counter[str]()
     for node in ast.walk(tree):
         match node:

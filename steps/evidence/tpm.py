@@ -151,10 +151,10 @@ class TpmConnection:
         return response[10:]
 
     def flush_orphaned_handles(self, code: int) -> bool:
-        """Free keys or sessions that a killed process left in the swtpm emulator, if the TPM is out of memory.
+        """Recover from a TPM's out-of-memory error by freeing keys or sessions that a killed process left behind.
 
-        `code` is the TPM's error code. Return whether any of them were freed. Freeing them is safe, because swtpm is
-        serving only this connection.
+        `code` is the TPM's error code. Return whether anything was freed. This is done only for the swtpm emulator,
+        where it is safe because the emulator is serving no other connection.
         """
         if code not in OUT_OF_MEMORY_CODES or not self.path.is_socket():
             return False
@@ -229,9 +229,11 @@ class TpmConnection:
     ) -> bytes | None:
         """Decrypt a secret with the TPM's `ActivateCredential` command, or return `None` if the TPM rejects it.
 
-        The command must be authorized to use the TPM's endorsement key. If `is_high_range` is true, the key's
-        certificate is in the high range of nonvolatile (NV) indexes, and an empty password is enough. Otherwise, a
-        policy session is started.
+        The command uses the TPM's endorsement key, and needs authorization to do so. How it is authorized depends on
+        where the TPM stores the key's certificate:
+
+        - In the high range of nonvolatile storage indexes (`is_high_range`): an empty password is enough.
+        - Anywhere else: this method starts a TPM policy session.
         """
         with ExitStack() as session_cleanup:
             session = PASSWORD
@@ -304,10 +306,10 @@ def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
 
 
 def _read_certificate(file: Path) -> tuple[int, bytes]:
-    """Read a file with a TPM's endorsement certificate, which was obtained from the TPM's manufacturer.
+    """Read a file that contains the certificate that a TPM's manufacturer issued for the TPM's endorsement key.
 
-    Return the TPM's standard nonvolatile (NV) storage index for that type of key (RSA or P-256), and the certificate in
-    DER format.
+    Return a storage index and the certificate in DER format. The index is the standard location of such a certificate
+    in a TPM's nonvolatile memory, which depends on the key type (RSA or P-256).
     """
     try:
         with file.open("rb") as stream:

@@ -3,10 +3,10 @@
 A shell doesn't wait for `make &`, or for the `tee` in `make > >(tee FILE)`. If such a process is still writing, an
 output that is read immediately would be incomplete. There are two ways to wait for these processes:
 
-- On Linux, `comity exec` becomes the parent of its orphaned descendants. It waits for those in its own session, which
-  excludes daemons.
-- On other systems, or if `comity exec` already has other children, every process of the command inherits one end of a
-  pipe. The wait is over when all of them have closed it by exiting.
+- On Linux, `comity exec` adopts the command's orphaned descendants as its own children, and waits for them. It doesn't
+  wait for daemons, because they run in a different session.
+- On other systems, or if `comity exec` already has other children, the command and its descendants inherit one end of a
+  pipe. The wait is over when all of them have closed the pipe by exiting.
 """
 
 from __future__ import annotations
@@ -198,8 +198,8 @@ class _SignalForwarder:
     def wait_for_signal(self) -> None:
         """Block until at least one signal, such as `SIGCHLD`, has arrived since the previous call.
 
-        Use this method instead of blocking until the child process exits. A signal that arrived just before such a
-        blocking call wouldn't be handled until the call returned.
+        Use this method instead of a blocking wait for the child process. If a signal arrived just before a blocking
+        wait began, it wouldn't be handled until the child exited.
         """
         select.select([self.wakeup_fd], [], [])
         os.read(self.wakeup_fd, _WAKEUP_READ_BYTES)

@@ -74,7 +74,7 @@ def measure_process(command: Sequence[str], folder: Path, code_paths: Sequence[s
 def hash_command_source(
     command: Sequence[str], folder: Path, code_paths: Sequence[str]
 ) -> list[dict[str, str]]:
-    """Return what a code review of a command covers: the digest of its arguments and those of its code files.
+    """Return the digests that a code review of a command covers: one for its arguments, and one for each code file.
 
     Raises:
         `ConfigError`: if a code file is missing or can't be read.
@@ -89,7 +89,10 @@ def hash_command_source(
 
 
 def explain_unreviewable_source(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
-    """Return a message if the listed code clearly omits the script that the command runs, or else an empty string."""
+    """Check that the `code` list in an intent file includes the script that the command runs.
+
+    Return an error message if the script is clearly missing from the list, or else an empty string.
+    """
     args = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
     scripts = [arg for arg in args if os.path.isfile(arg)]  # noqa: PTH113  # an argument can be too long for a path
     code = {os.path.realpath(folder / name) for name in source[1]}
@@ -118,9 +121,10 @@ def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[di
 def is_current_interpreter(program: Path) -> bool:
     """Check whether a program is the running Python interpreter, and so can import the same packages.
 
-    Comparing the executables isn't enough, because different virtual environments link to the same executable. The
-    directory that contains each executable must match too, and so must its parent, where Python looks for its
-    environment. Symlinks are resolved, so a symlink to an entire environment still counts as the same interpreter.
+    Comparing the two executables isn't enough, because different virtual environments link to the same executable.
+    Their parent and grandparent directories (such as `.venv/bin` and `.venv`) must match too, because Python looks
+    there for its environment. Symlinks are resolved, so a symlink to an entire environment still counts as the same
+    interpreter.
     """
     interpreter = Path(sys.executable)
     pairs = (

@@ -139,9 +139,10 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
 
 
 def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
-    """Check the assets in an intent file, and raise `ConfigError` if a name is invalid or doesn't match its file.
+    """Check the inputs and outputs in an intent file, each of which pairs an asset name with a data file.
 
-    A name doesn't match if the records that are stored next to the file belong to a different asset or partition.
+    Raise `ConfigError` if a name is invalid. Also raise it if the records stored next to the data file show that the
+    file belongs to a different asset or partition.
     """
     governed = read_governed_assets(find_configured_node(plan.home))
     for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
@@ -252,7 +253,8 @@ class _ProcessRunner:
         """Run the command, then commit or discard each of its outputs.
 
         Raises:
-            `StepError`, `UnwritableError`: if the command can't be started, or a copied column blocks all outputs.
+            `StepError`, `UnwritableError`: if the command can't be started. Also if an output turns out to copy a
+                protected input column and is rejected for it, in which case no output is committed.
         """
         plan, permitted = self.plan, self._get_permitted_outputs(lifecycle)
         lifecycle.sealable_assets.update(output.asset for output in permitted.values())
@@ -395,9 +397,10 @@ class _ProcessRunner:
     def _copy_inputs(
         self, get_work_folder: Callable[[bool], Path], lifecycle: StepLifecycle, report: ProcessReport
     ) -> dict[str, str]:
-        """Verify the inputs, copy them to the work directory, and return environment variables with their paths.
+        """Verify the inputs, copy them to a work directory, and return environment variables with the copies' paths.
 
-        The callback `get_work_folder` returns the work directory to use, given whether an input is sealed.
+        Sealed inputs go in a separate work directory. The callback `get_work_folder` takes whether an input is sealed,
+        and returns the directory to use.
         """
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
@@ -539,10 +542,10 @@ class _CommandOutput:
             )
 
     def _build_missing_output_cause(self, asset: str) -> CodedReason:
-        """Build the cause for an output that the command didn't write.
+        """Build the cause (the reason code and message) for an output that the command didn't write.
 
-        The message says which path the command must write to, in case it wrote directly to the output's final location
-        instead.
+        A likely mistake is that the command wrote directly to the output's final location. The message therefore says
+        which path the command must write to instead.
         """
         message = (
             f"The command did not write {asset}. It must write to the path in the environment variable"
@@ -552,7 +555,7 @@ class _CommandOutput:
 
 
 class _WrittenOutput(StagedOutput):
-    """A staged output whose content is a file that the command wrote."""
+    """A file that the `comity exec` command wrote, which is staged so that it can be checked before it is committed."""
 
     checks_whole_table = True
 

@@ -284,7 +284,7 @@ def _require_distinct_output_paths(plan: ProcessPlan, document: TomlDocument) ->
 
 
 def _resolve_file_and_sidecar(path: Path) -> set[Path]:
-    """Return the paths of a file and of its sidecar (lineage file), with the symlinks in their directory resolved."""
+    """Return the paths of a data file and of the lineage file next to it, resolving symlinks in their directory."""
     real = Path(os.path.realpath(path.parent), path.name)
     return {real, get_sidecar_path(real)}
 

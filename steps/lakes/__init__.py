@@ -1,15 +1,15 @@
 """Support for Delta and Iceberg tables that a project's own code writes.
 
-A materialization record covers the files of one table snapshot.
+For these tables, a materialization record's digest covers the files of one table snapshot.
 
-- `steps/lakes/snapshot.py` defines a snapshot and its digest, and `steps/lakes/delta.py` and `steps/lakes/iceberg.py`
-  implement it.
+- `steps/lakes/snapshot.py` defines a snapshot and its digest. `steps/lakes/delta.py` and `steps/lakes/iceberg.py`
+  implement snapshots for the two formats.
 - `steps/lakes/partitions.py` selects the rows for a partition key.
-- `steps/lakes/writing.py` checks a table before and after a write, and `steps/lakes/hidden_columns.py` checks values
-  that are visible only in its files.
-- `steps/lakes/history.py` removes old snapshots, with `steps/lakes/delta_history.py` and
+- `steps/lakes/writing.py` checks a table before and after a write.
+- `steps/lakes/hidden_columns.py` checks values that are in a table's files but that queries don't show.
+- `steps/lakes/history.py` removes old snapshots, using `steps/lakes/delta_history.py` and
   `steps/lakes/iceberg_history.py`.
-- `steps/lakes/searching.py` searches the remaining files for withheld values.
+- `steps/lakes/searching.py` searches the files that remain after that removal for withheld values.
 
 Importing any of these modules imports pandas and pyarrow.
 """

@@ -164,7 +164,10 @@ class DeltaSnapshot(LakeSnapshot):
         return by_file
 
     def save_original_column_names(self) -> None:
-        """Save the original names of dropped and renamed columns, before pruning removes them from the Delta log."""
+        """Save the original names of dropped and renamed columns to a file, before the Delta log is pruned.
+
+        Pruning would otherwise remove those names from the log.
+        """
         current = {
             file: names for file, names in self._original_column_names.items() if file in self._partitions
         }

@@ -1,7 +1,8 @@
-"""Checks a permit against data that is in a Delta or Iceberg table's files but that queries don't show.
+"""Checks a permit against hidden data: values in a Delta or Iceberg table's files that queries don't show.
 
-Such data is found in dropped columns, under the former names of renamed columns, and in directory names. A
-materialization record hashes the whole files, so the permit applies to this data just as it does to visible columns.
+Hidden data is found in dropped columns, under the former names of renamed columns, and in directory names. The digest
+in a materialization record covers entire files, so the permit applies to hidden data just as it does to visible
+columns.
 """
 
 from __future__ import annotations

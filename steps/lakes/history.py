@@ -82,9 +82,10 @@ class TableHistory(ABC):
 
     @abstractmethod
     def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
-        """Yield (log file, data file, columns) for each entry of the table's log.
+        """Yield the columns whose values appear in the table's log, for example as min/max statistics.
 
-        The columns are those for which the entry stores values, such as min/max statistics or partition values.
+        There is one item for each log entry: a tuple of the log file, the data file that the entry describes, and the
+        column names. Partition values count too.
         """
 
     @abstractmethod
@@ -96,9 +97,10 @@ class TableHistory(ABC):
         """Return an s3fs file system for the table's store, because the table libraries can't list object versions."""
 
     def find_obsolete_files(self) -> list[str]:
-        """Return the files to delete, ordered so that each file comes before the files that reference it.
+        """Return the table's files that can be deleted, in the order in which to delete them.
 
-        With this order, a retry after an interruption can still find the remaining files.
+        Each file comes before the metadata files that reference it. If the deletion is interrupted, a retry can
+        therefore still find the remaining files.
 
         Raises:
             `ConfigError`: if a file that the table still needs isn't in the directory listing. The file might be listed

@@ -68,7 +68,7 @@ def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> A
     """Return the rows that belong to a partition of a Delta or Iceberg table.
 
     Values are converted to the table's column types before they are compared with the partition key. If a partition
-    column's values can't be compared reliably, that column is ignored.
+    column's values can't be compared reliably, no rows are filtered out based on that column.
     """
     # Polars exports strings as views, which Arrow's `take` doesn't support.
     rows = rows.cast(pa.schema(normalize_fields(rows.schema)))

@@ -146,8 +146,8 @@ class WithheldDataSearch:
     def _build_rewrite_remedy(self, disallowed: Sequence[FileColumn]) -> str:
         """Return instructions for rewriting a data file that is still in use and contains disallowed columns.
 
-        The suggested statement sets a column to null only if queries on the table can see values in it that aren't
-        permitted.
+        The instructions include a statement that rewrites the table. That statement sets a column to null only if the
+        column's disallowed values are visible to queries, rather than just left over in the file.
         """
         lake, columns_to_clear, prefix = self.history.lake, set[str](), ""
         for column in (column for column in disallowed if column.current_name):

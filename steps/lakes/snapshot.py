@@ -72,10 +72,11 @@ class DataFile:
 class FileColumn:
     """One column as it is physically stored in a data file of a Delta or Iceberg table, including deleted rows.
 
-    The column's `name` may be its current name or a former one. `origin` says which kind of column it is:
+    The `name` field may be the column's current name or a former one. The `origin` field is one of the following:
 
-    - `shown`: a current column.
-    - `alias`: a former name of a column, a directory name, or a column that the writing library uses internally.
+    - `shown`: a current column, which queries show.
+    - `alias`: a column under its former name, a value that is stored in a directory name, or a column that the writing
+      library uses internally.
     - `dropped`: a dropped column.
     - `unnamed`: a dropped column whose name is no longer known.
 
@@ -138,10 +139,10 @@ class LakeSnapshot(ABC):
 
     @abstractmethod
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        """Return a stored column's current name in the table, and the names it had when its data file was written.
+        """Look up the names of a column that is stored in one of the table's data files.
 
-        The two differ if the column has been renamed. The current name is empty if the column isn't in the table's
-        schema.
+        Return the column's current name, and the names that it had when the file was written. They differ if the column
+        has been renamed since. The current name is empty if the column isn't in the table's schema.
         """
 
     @abstractmethod
@@ -155,8 +156,9 @@ class LakeSnapshot(ABC):
         return True
 
     def iter_file_columns(self, file: str) -> Iterator[FileColumn]:
-        """Yield the columns stored in a Parquet file, in its partition values, and in its directory names.
+        """Yield the columns for which a Parquet data file reveals values.
 
+        These include the columns inside the file, its partition values, and any `name=value` directories in its path.
         Only the file's footer is read.
         """
         with self._open_file(file) as stream:
@@ -285,9 +287,9 @@ class LakeSnapshot(ABC):
         )
 
     def _list_digest_fields(self) -> list[str]:
-        """Return the column descriptions that the digest covers.
+        """Return the serialized column definitions that are hashed into this snapshot's digest.
 
-        A partition's digest excludes columns that were added by a write to another partition.
+        If the snapshot covers one partition, columns that a write to another partition added to the table are left out.
         """
         if not self.where or not self.files:
             return sorted(self.fields)

@@ -1,8 +1,9 @@
 """Checks appends, merges, and compactions of Delta and Iceberg tables against the permit.
 
-Existing rows are checked before the write, and new files after it. An append doesn't have to read or hash the existing
-files if the table's previous materialization record covers exactly those files. To show which restrictions the files
-already satisfy, each record stores hashes of its restrictions as parameters of its media type.
+Existing rows are checked before the write, and new files after it. An append can skip reading and hashing the existing
+files if the table's previous materialization record covers exactly those files. To make that possible, each record says
+which restrictions its files were checked against. It stores hashes of the restrictions as parameters in its media type
+field.
 """
 
 from __future__ import annotations
@@ -67,12 +68,14 @@ _TAG_HASH_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class WriteMode:
-    """How a writer declares that it will write to a table. The check after the write doesn't rely on this.
+    """A declaration of how a step's code will write to a Delta or Iceberg table, such as by appending or merging.
+
+    The check after the write doesn't rely on this declaration.
 
     Attributes:
         rebuild_advice: instructions for the user on how to replace the table's rows.
         retype_advice: instructions for the user on how to change the table's columns.
-        partition_columns: the columns that the writer uses to find a partition's rows.
+        partition_columns: the columns that the writing code uses to find a partition's rows.
     """
 
     rebuild_advice: str
@@ -166,10 +169,11 @@ class LakeOutput:
 
     @redact_errors
     def require_no_flagged_existing_rows(self, unrestricted_value: Any) -> None:
-        """Reject a merge if the permit filters out a new row because of a flag, and its key is already in the table.
+        """Reject a merge that would leave the old version of a newly flagged row in the table.
 
-        A permit can require that rows be removed if a flag column is set. If such a row were only left out of the
-        merge, its old version would remain in the table, as if it had never been flagged.
+        A permit can require that rows be removed if a flag column is set. Leaving such a row out of the merge isn't
+        enough if its merge key is already in the table. The old version of the row would remain, as if it had never
+        been flagged.
         """
         lake, keys = self._snapshot_before, list(self._mode.merge_on) if self._mode else []
         flags = [
@@ -286,9 +290,10 @@ class LakeOutput:
         return mark_older_rows(content, has_older_rows=has_old)
 
     def verify_existing_table(self, lake: LakeSnapshot, measurement: MeasuredVersion) -> MeasuredVersion:
-        """Check that all of an existing table's rows satisfy the permit, and return the table's measurement.
+        """Check that all rows of an existing Delta or Iceberg table satisfy the permit.
 
-        This is for a table that is recorded as it stands, for example after a compaction.
+        This is for recording a table as it stands, for example after a compaction. Return the description of the
+        table's content, including its digest, for the materialization record.
         """
         previous, permitted = self._compare_with_record(UNBOUND), self._output.permitted
         tag = (
@@ -319,10 +324,10 @@ class LakeOutput:
 
     @redact_errors
     def validate_partition_rows(self, value: Any) -> None:
-        """Check, before a write, how the new rows are distributed among the partitions that the run writes.
+        """Check, before a write, that the new rows fit the partitions that the run writes.
 
-        At least one row must belong to one of those partitions. Each group must also still meet the permit's minimum
-        size after its rows are split across partitions.
+        At least one row must belong to one of those partitions. If the permit sets a minimum group size, each group
+        must also meet that minimum within each partition.
         """
         if not self._where or get_table_kind_for_class(value.__class__) is None:
             return
@@ -373,9 +378,10 @@ class LakeOutput:
             raise build_unwritable_error(exc.cause.code, problem, **exc.cause.parameters) from None
 
     def _build_group_size_permit(self) -> PermittedOutput:
-        """Return a copy of the output's permit with only the obligations that the group size check needs.
+        """Return a copy of the output's permit that is reduced to its minimum group size obligations.
 
-        If group sizes count distinct people, masks are included, because the check must know if person IDs are masked.
+        If a minimum counts distinct people, the copy keeps the masks too, because checking that minimum depends on
+        whether person IDs are masked.
         """
         permitted = self._output.permitted
         codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if has_person_count_obligation(permitted) else ()))
@@ -503,8 +509,10 @@ class LakeOutput:
     def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, has_same_restrictions: bool) -> None:
         """Check that the rows that are already in the table satisfy the permit.
 
-        Rows that fail the check are still accepted if the table was only compacted since a recorded version that had
-        the same restrictions.
+        Rows that fail the check are still accepted if both of these are true:
+
+        - The table's last recorded version was written under the same restrictions.
+        - The table has only been compacted since then.
         """
         try:
             self._check_all_rows(UNBOUND, lake)
@@ -514,10 +522,11 @@ class LakeOutput:
                 raise
 
     def _was_compacted(self, lake: LakeSnapshot) -> bool:
-        """Check whether the table has only been compacted since its latest materialization record.
+        """Check whether compaction is the only change to the table since its latest materialization record.
 
         That is the case if an earlier snapshot matches the record and has the same rows as the table has now. The
-        record then vouches for the rows, which matters because some obligations can't be verified by inspecting rows.
+        record is then evidence that the rows meet its obligations, including those that can't be verified by inspecting
+        the rows.
         """
         rows, hashes = lake.count_rows(lake.files), dict(self._hashes)
         # Earlier snapshots may have expired.
@@ -539,8 +548,9 @@ class LakeOutput:
     ) -> None:
         """Raise `UnwritableError` if new rows would be pseudonymized with a different key than the existing rows.
 
-        The keys of this write are compared with those in the table's previous record, and one set must contain the
-        other. If the record lists no keys, the check passes unless `require_recorded_keys` is set.
+        A write may use several keys. The check passes if the table's previous record lists all of this write's keys, or
+        if this write uses all of the record's keys. If the record lists no keys, the check passes unless
+        `require_recorded_keys` is set.
         """
         current_keys, previous_keys = (
             self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids(),
@@ -561,9 +571,10 @@ class LakeOutput:
             )
 
     def _compute_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """Return a hash of the permit's restrictions, formatted as a parameter to append to a record's media type.
+        """Return a hash of the permit's restrictions, so that a record can show which restrictions its rows meet.
 
-        The hash also covers the entries of the permit's filter lists.
+        The hash also covers the entries of the permit's filter lists. It is formatted as `; met=HASH`, to be appended
+        to the record's media type.
         """
         permitted = self._output.permitted
         allowed = find_allowed_columns(lake.schema.names, permitted, fold_case)
@@ -590,10 +601,13 @@ class LakeOutput:
         return f"; met={hashing.digest()[:_TAG_HASH_BYTES].hex()}"
 
     def _compute_file_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """Return a hash of the restrictions on the table's files, as a parameter for a record's media type.
+        """Return a hash of the permit's restrictions, so that a record can show which restrictions its files meet.
 
-        This hash is separate from the one that `_compute_restrictions_tag` returns for visible rows, because files can
-        contain columns that aren't in the schema. Records written by older Comity releases don't have this parameter.
+        The hash is formatted as `; files=HASH`, to be appended to the record's media type. Records written by older
+        Comity releases don't have it.
+
+        `_compute_restrictions_tag` returns a similar hash for the visible rows. The files need their own, because they
+        can contain columns that aren't in the table's schema.
         """
         permitted = self._output.permitted
         tag_inputs = [
@@ -635,7 +649,7 @@ class LakeOutput:
 def compare_with_record(
     lifecycle: StepLifecycle, permitted: PermittedOutput, content: MeasuredVersion
 ) -> ReadResponse:
-    """Request the node's comparison of measured content with the latest record of an output."""
+    """Ask the node whether a table's digest and size match the latest materialization record of an output."""
     realm = lifecycle.response.apart
     request = ReadRequest("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
     try:

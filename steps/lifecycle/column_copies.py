@@ -118,15 +118,16 @@ class ColumnCopyDetector:
         return bool(self._get_classified_sources(asset))
 
     def find_new_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """Return the output's copied columns that require the members to vote on the step again.
+        """Find the output columns that copy protected input columns without the members having voted on the copy.
 
-        Such a column is allowed by the permit, but contains classified values that the first vote didn't take into
-        account. A warning is issued for each definite or possible copy, including copies that a coalition ignores
-        because it uses an older protocol version.
+        The permit allows such a column only because the vote didn't know where its values came from, so the members
+        must vote again. A warning is issued for each definite or possible copy. That includes copies that need no new
+        vote because the coalition's protocol version is too old to handle them.
 
         Raises:
-            `UnwritableError`: with the cause `column_copied`, if an unnamed index is a copy, a column's name is a
-                classified value, or a column mixes withheld or masked values with other values.
+            `UnwritableError`: with the cause `column_copied`, in any of three cases: a DataFrame's unnamed index is a
+                copy; a column's name is a value from a protected column; or a column mixes withheld or masked values
+                with other values.
         """
         from comity.steps.tables.column_values import UNNAMED_INDEX
 
@@ -147,11 +148,15 @@ class ColumnCopyDetector:
         return copies
 
     def _find_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """Find the output columns that copy a classified or masked input column without the vote accounting for it.
+        """Find the output columns that copy an input column that has a class or is masked.
 
-        Only columns that the permit allows are searched. The result omits copies that were already found, matches that
-        may be a coincidence, and columns that the policy exempts with `plain`. It has one entry for each pair of output
-        column name and input column name.
+        Only columns that the permit allows are searched. The result has one entry for each pair of output column name
+        and input column name. It omits the following:
+
+        - Copies that the members already took into account when they voted on the step.
+        - Copies that were already found.
+        - Matches that may be a coincidence.
+        - Columns that the policy exempts by listing them under `plain`.
         """
         from comity.steps.enforcement.copy_matching import find_copied_columns
         from comity.steps.tables.column_values import UNNAMED_INDEX, iter_computed_columns
@@ -188,8 +193,8 @@ class ColumnCopyDetector:
         def find_previously_copied_sources(name: str) -> list[InputColumn]:
             """Return the input columns that recent runs copied in full into the given output column.
 
-            An input column is omitted if the vote on this step already took it into account. Earlier runs are consulted
-            because a small table has too few values to reveal a copy.
+            Earlier runs are consulted because the current table may have too few values to reveal a copy. An input
+            column is omitted if the members already accounted for the copy when they voted on this step.
             """
             whole = (copy for copy in self._compared.earlier if copy.is_whole)
             names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
@@ -253,10 +258,10 @@ class ColumnCopyDetector:
 def _is_copy_source_candidate(
     column: InputColumn, classified: Mapping[InputColumn, Sequence[ComparedClass]]
 ) -> bool:
-    """Check whether outputs should be searched for copies of an input column.
+    """Check whether outputs should be searched for copies of an input column that has a class or is masked.
 
-    A masking obligation identifies a column only by name, so it can match columns in several inputs. If some of those
-    columns have a class, only the columns with a class are searched for. Otherwise, all of them are.
+    The result is `False` only if this column has no class, and another input has a column with the same name that does.
+    A mask applies by column name and so matches both columns, but only the one with a class is searched for.
     """
     same_name = [other for other in classified if fold_case(other.name) == fold_case(column.name)]
     with_class = [
@@ -266,10 +271,10 @@ def _is_copy_source_candidate(
 
 
 def _compute_matching_keys(name: str) -> set[str]:
-    """Return the short hex hashes through which a column name can match a class.
+    """Return the hashes under which a class could list a column with this name.
 
-    A class lists its columns as hashes of their names. The result has hashes of the name itself, of the name without a
-    join suffix such as `_x`, and of the wildcard patterns that match.
+    A class lists its columns as short hex hashes of their names. The result has the hashes of the name itself, of the
+    name without a join suffix such as `_x`, and of each wildcard pattern that matches the name.
     """
     return {key.hex() for key in compute_matching_keys(escape_column_name(name))}
 
@@ -296,11 +301,13 @@ def _get_input_column_classes(asset: str, name: str, classes: Iterable[ComparedC
 def _iter_unevaluated_classes(
     name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
 ) -> Iterator[ComparedClass]:
-    """Yield the classes that an output column would inherit by copying an input column, but that the vote missed.
+    """Yield the classes that an output column would inherit by copying an input column.
+
+    Classes that the members already took into account when they voted on the step are skipped.
 
     Args:
         name: The output column.
-        declared: The input columns from which the step declared that the output column is derived.
+        declared: The input columns that the step declared as the output column's sources.
         source: The input column that may have been copied.
     """
     voters_know_source = any(
@@ -321,11 +328,11 @@ def _iter_unevaluated_classes(
 def reject_mixed_columns(
     output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
 ) -> None:
-    """Reject an output column that is only partly copied from a column that the permit withholds or masks.
+    """Reject an output column that mixes other values with values copied from a withheld or masked column.
 
     Args:
-        by_source: Whether to look up the restriction in the permit under the input column's name. By default, the
-            output column's name is used.
+        by_source: Whether to ask the permit about the input column that was copied. By default, the permit is asked
+            whether it withholds or masks the output column.
 
     Raises:
         `UnwritableError`: with the cause `column_copied`.

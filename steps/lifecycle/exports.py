@@ -1,7 +1,8 @@
-"""Handles a step's exports: reports their columns, warns about direct writes, and allows uninspected results.
+"""Handles the parts of a step's lifecycle that are specific to exports.
 
-The column reports are used by `comity policy review`. The checks on an export's table are in
-`steps/enforcement/export_checks.py`.
+This module reports an export's columns for `comity policy review`, and warns if its code writes or uploads data
+directly. It also decides whether an export may produce a result that Comity can't inspect. The checks on an export's
+table are in `steps/enforcement/export_checks.py`.
 """
 
 from __future__ import annotations
@@ -67,10 +68,11 @@ class StepExports:
         self._uninspected: set[str] = set()
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
-        """Return a copy of an export's permit, updated with the settings in the project's local policy file.
+        """Return a copy of an export's permit, adjusted with information that only the step's process has.
 
-        The `harmless` setting lists values that the PII scan should ignore. For an export that Comity doesn't inspect,
-        the copy allows every column instead.
+        The copy normally gains the `harmless` setting from the project's local policy file, which lists values that the
+        PII scan should ignore. If the export's result was marked as one that Comity can't inspect, the copy allows
+        every column instead.
         """
         if output.export is None:
             return output
@@ -142,10 +144,10 @@ class StepExports:
         """Under a closed policy, warn if an asset that is not an export appears to send its data elsewhere.
 
         Args:
-            manager: The key of the asset's IO manager. Pass it only if other parties may be able to read what it
-                stores.
-            is_unread: Whether the asset has no downstream asset. If it has one, only uploads trigger a warning, because
-                local files may be written for the downstream asset.
+            manager: The key of the asset's IO manager. Pass it only if other parties may be able to read the data that
+                this IO manager stores.
+            is_unread: Whether no downstream asset reads this asset. If true, any direct write triggers the warning. If
+                false, only uploads do, because the code may write local files for the downstream asset.
         """
         if output.export is not None or output.asset in self._own_writes:
             return
@@ -168,7 +170,10 @@ class StepExports:
             )
 
     def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
-        """Under a closed policy, warn if an asset's location suggests an export and no policy entry acknowledges it."""
+        """Warn if an asset's location suggests that it is an export, but the policy doesn't treat it as one.
+
+        The warning applies only under a closed policy. It is skipped if a policy entry covers the asset specifically.
+        """
         if not reason or output.export is not None or not self.is_closed:
             return
         patterns = (
@@ -250,7 +255,8 @@ class StepExports:
     def _list_non_closed_inputs(self, response: StepResponse) -> list[str]:
         """Return the names of the step's inputs that are not closed exports.
 
-        Names are matched with and without the member prefix, because a request omits it for this organization's assets.
+        The node lists closed exports by full asset ID, but a step names this organization's own assets without the
+        leading member domain. Both forms are therefore matched.
         """
         member = AssetName.from_id(response.outputs[0].asset).member
         names = {entry.asset for entry in self._request.inputs}
@@ -281,10 +287,9 @@ class StepExports:
                 self.report_columns(ReturnedColumns(output.asset, _list_column_names(value)))
 
     def warn_about_unreached_exports(self, outputs: Iterable[PermittedOutput]) -> None:
-        """Warn about exports that also lack an allowlist, but that the step didn't reach before it stopped.
+        """After a step stops at an export that has no allowlist, warn about its other exports that have none either.
 
-        A step stops at the first export that has no allowlist, so the columns of the later ones haven't been reported
-        yet.
+        The step never reached those exports, so their columns haven't been reported for `comity policy review` yet.
         """
         unlisted = (output for output in outputs if output.has_allowlist and not output.columns)
         if names := sorted(
@@ -298,7 +303,10 @@ class StepExports:
             )
 
     def report_blocking_personal_columns(self, causes: Iterable[CodedReason]) -> None:
-        """Report the allowlisted personal columns that stopped the step, so that the policy review asks about them."""
+        """Tell the node which columns stopped an export because they are on its allowlist but contain personal data.
+
+        `comity policy review` then asks the user about those columns.
+        """
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
             if returned := self._reported_columns.get(str(cause.parameters.get("asset"))):
                 personal = filter_listed_columns(
@@ -315,12 +323,14 @@ def _format_call_site(write: DirectWrite) -> tuple[str, str]:
 def report_table_columns(
     output: PermittedOutput, value: object, describe: Callable[[object], object], report: ColumnReporter
 ) -> object:
-    """Report a result's columns for the policy review, with the column profiles that the node doesn't have yet.
+    """Report the columns of a step's result to the node, for use by `comity policy review`.
 
-    A `Query` is skipped, because its columns are reported when it runs in its database engine.
+    The report includes a summary of a column's values (a profile) if the node needs one. A `comity.Query` is skipped,
+    because its columns are reported when it runs in its database engine.
 
     Returns:
-        The value itself, or an equal replacement if the value can be read only once.
+        The step's result. If the result is a stream that can be read only once, an equivalent stream is returned in its
+            place.
     """
     if isinstance(value, Query):
         return value
@@ -355,9 +365,9 @@ def _list_column_names(table: object) -> list[str]:
 
 
 def build_audit_mode_export(response: StepResponse, name: str) -> PermittedOutput | None:
-    """Return an unrestricted stand-in permit for an audit-mode output that is, or appears to be, an export.
+    """Build a placeholder permit that restricts nothing, for an export in audit mode.
 
-    Return `None` for any other output.
+    Return `None` unless the node's response lists the output as an export or as an apparent export.
     """
     for asset in response.exports:
         if AssetName.from_id(asset).path == escape_asset_name(name):

@@ -71,8 +71,9 @@ class Keyring:
     ) -> KeysByHeader:
         """Request decryption keys from the node, add them to the keyring, and return the newly received keys.
 
-        `decision` is the node's response that permits the read. If its permit expires while the step waits for an
-        asset's writer to provide a key, the permit is renewed. The other arguments are described in `KeysRequest`.
+        `decision` is the node's response that contains the step's permit. The step may have to wait for an asset's
+        writer to provide a key. If the permit expires during that wait, the permit is renewed. The other arguments are
+        described in `KeysRequest`.
 
         Raises:
             `StepError`: if a key is refused, or a writer doesn't respond in time.

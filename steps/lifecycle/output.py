@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 
 class OutputWriter(ABC):
-    """The base class for turning a step's result into recorded versions of some partitions of one asset.
+    """The base class that checks a step's result for one asset, and has the node record a version of each partition.
 
     A step calls `prepare_result`, `check`, and `record`, in that order. These methods raise `UnwritableError` if the
     data violates the permit, `FileError` if the store fails, and `StepError` if the node refuses.
 
     Attributes:
         value: The step's result.
-        versions: One version for each partition, set by `prepare_result`. Each version tracks what happened to its
-            partition, even after an error.
+        versions: One object for each partition, which tracks how far that partition's write got, even after an error.
+            `prepare_result` sets this attribute.
     """
 
     def __init__(

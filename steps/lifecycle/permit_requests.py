@@ -58,9 +58,11 @@ def request_decision(
 ) -> StepResponse:
     """Submit an intent, wait up to `wait_max_s` seconds for a decision, and return the node's last response.
 
-    The response is returned even if the step is refused or still undecided. The wait ends early if waiting can't help.
-    That is the case if the step needs a higher trust tier, or if a single-member coalition requires more recent
-    evidence about the step.
+    The response is returned even if the step is refused or still undecided. The wait ends early in two cases in which
+    waiting can't help:
+
+    - The step needs a higher trust tier.
+    - The coalition has only one member, and it requires more recent evidence about where the step runs.
 
     Args:
         on_waiting: Called with the response, a description of what the step is waiting for, and the remaining seconds.

@@ -117,10 +117,11 @@ class SavedOutput(InPlaceOutputWriter):
         }
 
     def _with_subjects_and_shared_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
-        """Add a partition's data subjects (the people in it) and shared file to the description of its content.
+        """Return a partition's content description with two additions for its materialization record.
 
-        The shared file is the file that was uploaded to the node for partners. It is added only if it contains the
-        entire stored table.
+        - The people whose data the partition contains (its data subjects).
+        - The digest and size of the file that was uploaded to the node for sharing with partners. These are added only
+          if that file contains the entire stored table.
         """
         content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
         may_have_older_rows = content.media_type.endswith(OLDER_ROWS_SUFFIX) or (
@@ -131,11 +132,15 @@ class SavedOutput(InPlaceOutputWriter):
         return replace(content, shared=(sent.digest, sent.size))
 
     def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
-        """Return a partition's content description, marked with whether the store has kept rows from earlier runs.
+        """Mark in a partition's content description whether the store has kept rows from earlier runs.
 
-        If the output has one partition and its rows were counted, older rows exist if the store contains more rows than
-        it received. In other cases, `may_have_older_rows` decides. A Delta or Iceberg table's description is returned
-        unchanged, because the table's files already show whether it has older rows.
+        Return the marked description. Older rows are detected as follows:
+
+        - For a single partition whose new rows were counted, older rows exist if the store contains more rows than this
+          run wrote.
+        - A Delta or Iceberg table's files already show whether it has older rows, so its description is returned
+          unchanged.
+        - In all other cases, the method `may_have_older_rows` decides.
 
         Args:
             rows: The number of stored rows in all partitions of this output.

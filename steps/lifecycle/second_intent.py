@@ -37,12 +37,12 @@ def build_second_intent_request(
     recorded: Collection[AssetPartitionKey],
     copies: list[ColumnCopy],
 ) -> StepRequest:
-    """Build the request for a second vote on a step, after copies of classified columns were found in its output.
+    """Build the request for a second vote on a step whose output turned out to copy protected input columns.
 
-    The request lists the copied columns, and only the outputs that haven't been recorded yet. If one of those outputs
-    reads an output that has been recorded, the recorded version becomes an input.
+    The request lists the copied columns. It covers only the outputs that don't have a materialization record yet. If
+    one of those outputs reads another output that already has a record, that other output is listed as an input.
 
-    The `unrecorded` and `recorded` arguments identify outputs by full asset ID and partition.
+    The `unrecorded` and `recorded` arguments list the two kinds of output, by full asset ID and partition.
     """
     slots = {*unrecorded, *(slot.strip_member() for slot in unrecorded)}
     outputs = [
@@ -68,11 +68,11 @@ def request_second_permit(
     unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
 ) -> StepResponse:
-    """Get a second permit for a step's remaining outputs, after undeclared copies of classified columns are found.
+    """Get a second permit for a step whose output turned out to copy protected input columns.
 
-    The remaining outputs are those that haven't been recorded yet. Work on them started under the first permit, so the
-    second permit must have the same outputs, output directory, and execution mode. It must also allow no additional
-    column and drop no obligation.
+    The second permit covers the outputs that don't have a materialization record yet. Work on them started under the
+    first permit, so the second permit must have the same outputs, output directory, and execution mode. It must also
+    allow no additional column and drop no obligation.
 
     Raises:
         `StepError`: if no such permit is granted. The error lists the copied columns.
@@ -141,9 +141,10 @@ def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bo
 
 
 def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
-    """Return a permitted output's obligations and their parameters as a set, for comparison.
+    """Return the obligations of an output's permit as a set of tuples, so that two permits can be compared.
 
-    A mask or a row filter gets one entry for each of its columns or column keys (hashed column names).
+    A mask or a row filter is split into one tuple for each column that it applies to. A column is identified by its
+    name or by a hash of its name.
     """
     from comity.steps.engines.lost_classes import split_column_keys
 

@@ -1,8 +1,9 @@
-"""Uploads the file of a shared output to the node in chunks, before the version is recorded.
+"""Uploads the file of a shared output to this organization's own node in chunks, so that partners can fetch it.
 
-The upload goes to this organization's own node, so it doesn't yet count as giving a partner a copy. Uploading before
-recording means that partners never learn of a version whose file is still in transit. It also means that the previous
-version remains in place if the node's storage quota is full.
+The upload itself doesn't give any partner a copy. It happens before the version is recorded, for two reasons:
+
+- Partners never learn of a version whose file is still in transit.
+- If the node's storage quota is full, the previous version remains in place.
 
 Spec: docs/spec/sharing.md.
 """
@@ -64,7 +65,7 @@ class _ChunkedUploader:
         """Do nothing, because `finish` sends the last chunk."""
 
     def finish(self, stored: MeasuredVersion | None) -> tuple[str, int] | None:
-        """Send the last chunk, and return the file's digest and size, or `None` if the share has been stopped."""
+        """Send the last chunk, and return the file's digest and size, or `None` if the asset is no longer shared."""
         total_hash = self._hash.copy()
         total_hash.update(self._buffer)
         digest = stored.digest if stored is not None else total_hash.hexdigest()
@@ -85,10 +86,10 @@ class _ChunkedUploader:
 def upload_shared_file(
     output: StartedOutput, write: ContentWriter, stored: MeasuredVersion | None = None
 ) -> tuple[str, int]:
-    """Upload a shared output's file to the node, and return the digest and size to put in the version's record.
+    """Upload a shared output's file to the node, and return the file's digest and size for the version's record.
 
-    The result is `("", 0)` if the record needs no separate entry for the shared file. That is the case if the share has
-    been stopped, or if the file is identical to the stored version.
+    The result is `("", 0)` if the record doesn't need to list the file. That is the case if the asset is no longer
+    shared, or if the file is identical to the stored version, whose digest the record already has.
 
     Args:
         stored: The stored version's digest and size. Pass it only if the uploaded file is the same file that the store

@@ -26,17 +26,19 @@ from comity.steps.tables.formats import UnwritableError
 
 
 class StagedOutput(OutputWriter):
-    """An output that is staged in one of Comity's stores, and committed only after it is recorded.
+    """An output that is staged in one of Comity's stores, and committed only after the node has recorded it.
 
     For each partition, the constructor takes either a table, or a reference to a table that the step wrote directly.
-    Partitions are staged in batches. Only the first batch is staged up front, and `record` stages the rest. Call
-    `close` when you are done.
+    Partitions are staged in batches. Only the first batch is staged up front, and the `record` method stages the rest.
+    Call `close` when you are done.
 
     Attributes:
-        remaining_permit: The part of the permit that still has to be applied, if the table already meets the rest.
-        kind: The table library, such as pandas, whose type readers get by default. If it is empty, they get the type
-            that was written.
-        checks_whole_table: Whether a directly written table is checked in full, even if only a sample of it is kept.
+        remaining_permit: If part of the permit has already been applied to the table, the part that remains to be
+            applied.
+        kind: The DataFrame library, such as pandas, in which the table is loaded by default when it is read. If this is
+            empty, the library of the written table is used.
+        checks_whole_table: Whether a directly written table is checked in full even in the `sampled` execution mode,
+            which stores only a sample.
     """
 
     remaining_permit: PermittedOutput | None = None
@@ -68,13 +70,14 @@ class StagedOutput(OutputWriter):
         self._stage_next_batch()
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
-        """Apply the permit to a table, and keep the result on a new version in the store's format, ready to stage.
+        """Apply the permit to a table, and convert the result to the store's format so that it can be staged.
 
-        Nothing is written yet. If the step wrote the table directly and it violates the permit, the store either
-        restricts the table, or sets `permit_violation` so that the table is rejected later.
+        The converted table is saved in `version.prepared`, and nothing is written yet. A table that the step wrote
+        directly may violate the permit. The store then either restricts the table, or marks it with `permit_violation`
+        so that it is rejected later.
 
         In the `sampled` execution mode, only a sample of the rows is restricted and kept. If `checks_whole_table` is
-        set, a directly written table must still pass in full before it is sampled.
+        set, a directly written table must still comply with the permit in full before it is sampled.
         """
         permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
@@ -150,7 +153,10 @@ class StagedOutput(OutputWriter):
             version.measured = replace(stored, shared=shared)
 
     def record(self) -> None:
-        """Record and commit the versions, and give partners their copies. Later batches are staged and checked here."""
+        """Have the node record the new versions, commit them, and give partners their copies.
+
+        Partitions are processed in batches. This method also stages and checks every batch after the first.
+        """
         versions.record_and_commit(
             self._storage, self._staged, self.lifecycle.compute_elapsed_ms(), self._on_committed
         )

@@ -63,15 +63,15 @@ def start_outputs(
     """Have the node record that work on some outputs is starting.
 
     If the permit has expired, the step resubmits its intent, but not twice in a row. The new permit must allow the same
-    outputs unchanged, in the same directory. If resubmitting yields a different intent, outputs that were already
-    started are started again.
+    outputs unchanged, in the same directory. The resubmitted intent may get a different ID. In that case, the starts
+    that were already recorded are recorded again under the new intent.
 
     Args:
-        has_read: Whether the step has already read inputs. If so, a different intent is rejected, because it may list
-            newer versions of those inputs.
+        has_read: Whether the step has already read inputs. If so, an intent with a different ID is rejected, because it
+            may list newer versions of those inputs.
         is_continuation: Whether an earlier part of the step may already have started these outputs.
-        exchange_copy_assets: The assets that are written to a store from which only Comity copies data to partners.
-        sealing: The assets whose stores support sealing, and the keyring that decrypts their keys.
+        exchange_copy_assets: The assets whose copies for partners are made only by Comity, from the asset's store.
+        sealing: A pair of the assets whose stores support sealing, and the keyring that decrypts those assets' keys.
 
     Returns:
         The node's latest response, and the started outputs keyed by asset and partition.
@@ -157,7 +157,11 @@ def _get_sealing_keyring(
 def _build_start_error(
     client: RetryingClient, response: StepResponse, asset: str, error: NodeError
 ) -> StepError:
-    """Build the error for a failed start. If the decision has changed, fetch it so that the error lists its causes."""
+    """Build the error for a failed request to record that work on an output is starting.
+
+    If the request failed because the decision on the step has changed, fetch the new decision so that the error can
+    list its causes.
+    """
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
             response = client.get_step(response.intent, 0.0)

@@ -79,10 +79,11 @@ class StepLifecycle:
 
     Attributes:
         response: The node's latest response. `start` replaces it if the permit has expired.
-        code: The code measurement that the step submitted, or `None` if the code isn't measured again.
+        code: The code measurement that the step submitted, which is used to detect later changes to the code. It is
+            `None` if the code isn't checked for changes.
         reads: The ID of the materialization record of each verified input, keyed by asset and partition.
-        partner_reads: The partners' assets in `reads`. Their names include the member, unlike the names of this
-            organization's assets.
+        partner_reads: The assets in `reads` that partners wrote. Their names start with the partner's domain, whereas
+            this organization's assets are named without a domain.
     """
 
     client: RetryingClient
@@ -209,9 +210,9 @@ class StepLifecycle:
     def should_verify_input(self, asset: str) -> bool:
         """Check whether an input's content must be verified against its record before it is used.
 
-        Verification is required if the node's response lists the input as governed. The node uses full asset IDs, but a
-        step declares this organization's assets without the member prefix. A listed ID that matches no declared input
-        is therefore compared without its prefix.
+        Verification is required if the node's response lists the input as governed. The response uses full asset IDs,
+        which start with a member's domain, but a step names this organization's assets without the domain. If a listed
+        ID matches none of the step's inputs, it is therefore compared again without its domain.
         """
         asset, governed = escape_asset_name(asset), self.response.governed_inputs
         if governed is None or asset in governed:
@@ -248,9 +249,10 @@ class StepLifecycle:
     def open_shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
         """Start fetching a partner's shared asset from the partner's node, and return the asset as a readable input.
 
-        The first bytes have already arrived when this method returns. The permitted version may have been replaced by
-        newer versions. In that case, a new permit is requested, provided that the step hasn't read an input or started
-        its work.
+        The first bytes have already arrived when this method returns.
+
+        The partner may have replaced the version that the step's permit lists. In that case, this method requests a new
+        permit, unless the step has already read an input or started its work.
 
         Raises:
             `StepError`, `FileError`, `UnwritableError`: under the same conditions as `SharedInput.read_current`.
@@ -351,8 +353,8 @@ class StepLifecycle:
     def _fetch_keys(self, *extra_assets: str) -> None:
         """Fetch the decryption keys for the step's sealed inputs, and for `extra_assets`, in one request.
 
-        Only inputs that the step declared are included. The node may add a filter list as an input, but the step needs
-        no key for it.
+        The node may have added a filter list to the inputs that the step declared. The step needs no key for such a
+        list, so only the declared inputs are included.
         """
         sealed = self.response.sealed_inputs
         declared = self._get_declared_inputs() if sealed else set[str]()
@@ -428,8 +430,9 @@ class StepLifecycle:
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """Return the part of the measured code that must not change while the step runs.
 
-        If the permit depends on who wrote or reviewed the code, that is all of it. Otherwise, the extra files that were
-        listed for code review are left out, so that a step may write to a YAML or SQL file that its code mentions.
+        If the permit depends on who wrote or reviewed the code, none of the measured files may change. Otherwise, files
+        that were added only for code review are excluded. The step may then write to a YAML or SQL file that its code
+        mentions.
         """
         return code if self.response.holds_sources else replace(code, source_checks=())
 
@@ -496,11 +499,14 @@ class StepLifecycle:
         return value
 
     def _request_second_decision(self, copies: list[ColumnCopy]) -> None:
-        """Submit a second intent that lists the copied columns, and restart the unrecorded outputs under its permit.
+        """Request a second vote after an output turned out to copy protected input columns.
+
+        The new intent lists the copied columns. Outputs that don't have a materialization record yet are then restarted
+        under the new permit.
 
         Raises:
-            `StepError`: unless the new permit has the same outputs, directory, and execution mode, allows no additional
-                column, and keeps every obligation.
+            `StepError`: if the new permit allows an additional column or drops an obligation, or if it has different
+                outputs, a different directory, or a different execution mode.
         """
         unrecorded = {
             slot: started.permitted

@@ -38,12 +38,12 @@ _BATCH_BYTES_THRESHOLD: Final = 1_048_576
 
 @dataclass(slots=True)
 class NewVersion:
-    """The state of a version that is being written to replace the previous version.
+    """The state of an asset version that is being written to replace the previous version.
 
     The fields are filled in as the write proceeds, even if it ends with an error. The `state` field has these values:
 
     - `not_made`: the initial state.
-    - `unanswered`: the request to record the version is pending.
+    - `unanswered`: the node hasn't answered the request to record the version.
     - `not_in_place`: the version is recorded, but not committed yet.
     - `promoted`: the version is committed.
     - `kept_apart`: the version is committed to a separate location, for example in a preview.
@@ -51,15 +51,17 @@ class NewVersion:
     - `taken_away`: a dry run checked the version and then deleted it.
 
     Attributes:
-        prepared: The permitted part of the table, in the store's own format. It is `None` after `release_versions`.
+        prepared: The permitted part of the table, in the store's own format. It is `None` after `release_versions` has
+            freed it.
         restricted: What Comity removed from the table, or `None` if it removed nothing.
         staged: The store's description of the version, while the version is staged.
-        measured: The version's hashed content, as it was read back.
+        measured: The digest and other details of the staged data, computed by reading it back from the store.
         problem: The reason why the version can't be committed.
         actuation: The ID of the version's materialization record.
         sidecar: The signed records that attest to the version. A dry run has none, because nothing is committed.
         copied: The outcome of copying the version to partners.
-        not_shared: The reasons why partners can't fetch this version, or a version that was recorded with it.
+        not_shared: The reasons why partners can't fetch this version, or another version that was recorded in the same
+            request.
     """
 
     slot: AssetPartition
@@ -176,11 +178,12 @@ def _send_subject_index(version: NewVersion) -> None:
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], elapsed_ms: int) -> int:
     """Have the node record as many versions as fit in one request, and return how many it recorded.
 
-    Versions are taken from the start of the list. A dry run records only the first version, and records it as
-    discarded.
+    Versions are taken from the start of the list. In a dry run, only the first version is sent, and the node records it
+    as discarded.
 
     Raises:
-        `StepError`: if the first version failed its checks, in which case it is discarded, or if the request fails.
+        `StepError`: if the request fails, or if the first version failed its checks. A version that failed its checks
+            is discarded.
     """
     first = versions[0]
     output, asset = first.output, first.permitted.asset
@@ -307,9 +310,9 @@ def _commit_recorded_versions(
 
 
 def select_request_batch(requests: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
-    """Return as many of the leading materialization requests as fit in one request to the node.
+    """Take requests to record versions from the start of `requests`, until they fill one batch to send to the node.
 
-    If `requests` is lazy, the remaining requests are never built.
+    If `requests` is a lazy iterator, the remaining requests are never built.
     """
     batch: list[MaterializationRequest] = []
     size = 0

@@ -1,8 +1,8 @@
 """Validates asset names and files before `comity.step` or `comity exec` sends an intent.
 
-It rejects invalid names, files that belong to another asset, and outputs that belong to a partner. An asset that no
-policy covers is written without a record, so misspelled names and other organizations' assets must not pass as
-ungoverned.
+It rejects invalid names, files that belong to another asset, and outputs that belong to a partner. Without these
+checks, a misspelled name or a partner's asset could appear to be covered by no policy, and would then be written
+without a record.
 """
 
 from __future__ import annotations
@@ -60,11 +60,13 @@ def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> s
 def explain_file_asset_mismatch(
     name: str, partition: str, file: Path, governed: GovernedAssets | None, *, is_input: bool
 ) -> str:
-    """Return an error message if a file contains a different asset than the one that a step specifies for it.
+    """Check that a data file contains the asset that a step says it does, and return an error message if not.
 
-    The file's asset is read from the records that are stored next to the file. Return an empty string if the records
-    match, or if there are none. If the records are unreadable, a message is returned only for an ungoverned input,
-    because the node itself refuses a governed input in that case.
+    The file's actual asset is read from the records that are stored next to the file. Return an empty string if the
+    records match, or if there are none.
+
+    Unreadable records are reported only for an input that no policy covers. A governed input doesn't need the message,
+    because the node itself refuses it in that case.
     """
     candidate_paths = [file]
     if is_input:
