@@ -55,12 +55,15 @@ class InviteeServer(Protocol):
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Handle requests from one invitee until canceled, then disconnect the invitee and reject new connections.
+        """Handle requests from one invitee (an organization that is joining the coalition) until canceled.
+
+        On cancellation, the invitee is disconnected, and its new connections are rejected.
 
         Args:
-            via: A peer that should relay the invitee's connection to this node. The peer is asked again whenever it
-                reconnects.
-            task_status: Receives `False` if that peer did not agree when first asked, and `True` otherwise.
+            via: A peer that should relay the invitee's connection to this node. This node repeats the relay request
+                whenever that peer reconnects.
+            task_status: Receives `False` if the `via` peer did not agree to the first relay request, and `True`
+                otherwise.
 
         Raises:
             `ConfigError`: if the invitee's key is malformed, `via` is not a peer, or this transport has no networking.

@@ -1,8 +1,8 @@
 """The checks that a gossip message must pass before it is accepted, ordered from cheapest to most expensive.
 
-Any connected peer can forward a message that claims another node as its author. A message therefore counts toward its
-author's rate limit only if the author's signature is valid. Verifying the signature counts toward the forwarder's rate
-limit.
+There are two rate limits: one for a message's author, and one for the peer that forwarded the message. Any connected
+peer can forward a message that names another node as its author, so a message counts toward the author's limit only if
+the author's signature is valid. Each signature check counts toward the forwarding peer's limit.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ class MessageAdmission:
         self._newest_sequence_numbers: dict[bytes, int] = {}
 
     def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
-        """Check that a gossip message has a member as its stated author, only the expected topic, and a valid size."""
+        """Check a gossip message's basic validity: its stated author, its topic, and its size.
+
+        The author must be a member, the expected topic must be the only topic, and the size must be within limits.
+        """
         return (
             len(msg.seqno) == SEQUENCE_BYTES
             and len(msg.signature) == SIGNATURE_BYTES

@@ -23,10 +23,10 @@ ACCEPTED: Final = b"\x01"
 
 
 async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
-    """Read the header of a stream, which is its first `count` bytes.
+    """Read the header of a stream, which is normally its first `count` bytes.
 
-    The protocol requires the peer to send nothing more until it gets a reply, so any extra bytes are returned as part
-    of the header. Fewer bytes are returned if the stream ends or stalls.
+    The result is shorter if the stream ends or stalls. It can be longer if the peer sent extra bytes, which violates
+    the protocol: after the header, the peer must wait for a reply.
     """
     data = b""
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S):

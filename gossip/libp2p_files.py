@@ -88,8 +88,8 @@ class PacedStream(MuxedByteStream):
     async def exchange_headers(self, data: bytes, count: int) -> bytes:
         """Send the stream's opening bytes and return the peer's reply of `count` bytes.
 
-        The exchange is also timed. If the round trip is slow, the stream uses a different limit for its flow control
-        window.
+        This exchange also measures the link's latency. If the round trip is slow, the stream's flow control window is
+        allowed to grow larger.
         """
         started_at = trio.current_time()
         await self.write(data)
@@ -152,9 +152,9 @@ class FileRequestClient:
     """The client that sends this node's file requests to one peer in one coalition.
 
     Args:
-        nursery: The Trio nursery in which the streams run.
-        route: A function that returns `(connection, relay_name)` for a connection that may carry files. It raises
-            `RequestError` if there is none.
+        nursery: The Trio nursery in which the file transfer streams run.
+        route: A function that finds a connection on which files may be sent, and returns `(connection, relay_name)`.
+            The function raises `RequestError` if there is no such connection.
     """
 
     def __init__(

@@ -117,8 +117,9 @@ class OneTopicRouter(GossipSub):
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
         """Filter and rate-limit a peer's GossipSub control messages, then pass the remainder to libp2p.
 
-        Only a limited number of entries for this router's topic are kept. Without this filter, libp2p would store state
-        for every topic that a peer mentions, and respond to every message ID that a peer lists.
+        The filter drops everything that concerns other topics, and limits the number of entries for this router's own
+        topic. Without the filter, libp2p would store state for every topic that a peer mentions, and respond to every
+        message ID that a peer lists.
         """
         if not self._control_limiter.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
             return
@@ -170,9 +171,9 @@ class OneTopicRouter(GossipSub):
 
 
 def _decode_distinct_ids(encoded_ids: Iterable[bytes]) -> list[bytes]:
-    """Decode the message IDs in a control message and remove duplicates.
+    """Decode the message IDs in a GossipSub control message, and remove duplicates.
 
-    The same ID can be encoded in many ways, of which hex is only one.
+    Duplicates are removed after decoding, because a peer can encode the same ID in many ways, not just as hex.
     """
     ids = (safe_bytes_from_hex(encoded_id) for encoded_id in encoded_ids)
     return list(dict.fromkeys(msg_id for msg_id in ids if msg_id is not None))

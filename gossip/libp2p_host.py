@@ -489,12 +489,12 @@ class MembersSwarm(Swarm):
             self._sockets.setdefault(peer_id, WeakSet()).add(sock)
 
     def _trim_connections(self, peer_id: PeerId) -> None:
-        """Close all but the newest direct connections to a peer, because older ones are left over from a reconnect.
+        """Close a peer's older direct connections, which are left over from reconnecting, and keep the newest ones.
 
-        Relayed connections are left open, so that a new direct connection doesn't interrupt their pending requests.
-        They have separate limits and close on their own.
+        Relayed connections are left open, so that a new direct connection doesn't interrupt requests that are pending
+        on them. Relayed connections have separate limits and close on their own.
 
-        This replaces libp2p's method, which spares each connection for its first 20 seconds and then closes the
+        This overrides a libp2p method, which spares each connection for its first 20 seconds and then closes the
         connections with the fewest streams.
         """
         direct = [conn for conn in self.connections[peer_id] if not is_relayed(conn.muxed_conn)]

@@ -1,9 +1,10 @@
 """Connects an invitee to the inviter's node over libp2p, directly or through a member, and rate-limits the invitee.
 
-An invitee is an organization that has been invited to a coalition but is not yet a member. After the handshake, it
-sends requests one at a time, directly on the encrypted connection. The connection has no stream multiplexer and is not
-added to libp2p's connection manager (the swarm). This denies the invitee access to the members' protocols. It also
-avoids libp2p's yamux multiplexer, which would buffer everything that the invitee sends.
+An invitee is an organization that has been invited to a coalition but is not yet a member. After the handshake, the
+invitee sends requests one at a time, directly on the encrypted connection. That connection is deliberately limited:
+
+- It is not added to libp2p's connection manager (the swarm), so the invitee can't use the members' protocols.
+- It has no stream multiplexer, because libp2p's multiplexer (yamux) would buffer everything that the invitee sends.
 
 Spec: docs/spec/peer.md.
 """
@@ -217,10 +218,11 @@ class Libp2pInviteeServer:
                 del invitees[invitee_id]
 
     async def _handle_admit_stream(self, stream: INetStream) -> None:
-        """Handle a peer's request to relay an invitee's connections to that peer.
+        """Act as a relay between an invitee and the peer that invited it, at that peer's request.
 
-        The peer sends the invitee's key on the stream, and this node relays for as long as the stream stays open. If
-        the key is already registered, the request is accepted only from the peer that registered it.
+        The inviting peer opens a stream and sends the invitee's key. This node then forwards the invitee's connections
+        to that peer for as long as the stream stays open. A key that is already registered can be registered again only
+        by the same peer.
         """
         inviter = stream.muxed_conn.peer_id
         async with Circuit(stream).run_until_terminated() as pipe:

@@ -202,11 +202,14 @@ class Circuit(ReadWriteCloser):
 
     @contextmanager
     def _cancel_on_termination(self) -> Generator[None]:
-        """Cancel the `with` block if this relayed connection terminates, and terminate it if the block fails.
+        """Tie a `with` block to this relayed connection, so that a failure of either one ends the other.
+
+        If the connection terminates, the block is canceled. If the block fails with a network error, the connection is
+        terminated.
 
         Raises:
-            `RawConnError`: if the connection has been terminated. This exception type is used because the yamux
-                multiplexer keeps reading after most others.
+            `RawConnError`: if the connection has been terminated. This type is used because the yamux multiplexer keeps
+                reading after most other exceptions.
         """
         self._scopes.add(scope := trio.CancelScope())
         if self.is_terminated:
@@ -361,9 +364,9 @@ class CircuitManager:
     ) -> None:
         """Try to open a relayed connection to a peer, unless one is already open.
 
-        A node's coalitions share their connections, so another coalition may have just opened one. Normally, an
-        existing connection through any relay will do. If `for_files` is true, it must go through the given relay. A new
-        connection runs in the given Trio nursery.
+        A connection may already exist because all of a node's coalitions share their connections. Normally, an existing
+        connection through any relay is enough. If `for_files` is true, only a connection through the specified relay
+        counts. A newly opened connection runs in the given Trio nursery.
         """
         async with self._open_locks[peer_id]:
             if self.find_circuit(peer_id, relay if for_files else None) is None:
@@ -419,8 +422,8 @@ class CircuitManager:
     def _register_circuit(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
         """Track a relayed connection (a circuit) during the `with` block, closing any older one that it replaces.
 
-        Circuits are identified by their two peers and by the `role` argument. `role` is the protocol of the incoming
-        stream, or `None` if this node initiated the circuit.
+        A circuit replaces an older one if both have the same two peers and the same `role`. For a circuit that a peer
+        opened, `role` is the protocol of the incoming stream. For a circuit that this node opened, `role` is `None`.
         """
         if circuit.neighbor == far or not self._share_coalition(circuit.neighbor, far):
             raise TransportError("the peers have no coalition in common")

@@ -126,9 +126,10 @@ _log = logging.getLogger(__name__)
 
 
 class _DuplicateKeyDetector:
-    """Detects two nodes that use the same key, from the way that they repeatedly replace each other's streams.
+    """Detects that two nodes use the same key, by noticing when they repeatedly replace each other's streams.
 
-    A single node never does this, because it opens a new stream only after giving up the previous one.
+    A node with a unique key never replaces an open stream, because it opens a new stream only after giving up the
+    previous one.
     """
 
     def __init__(self) -> None:
@@ -525,8 +526,8 @@ class Libp2pTransport:
     def _query_file_relay_consents(self, peer_state: _PeerState) -> None:
         """Ask the nodes that could act as relays whether they agree to relay files, and cache their responses.
 
-        `get_peers_without_file_relay` uses the responses. Nothing is asked unless at least one peer is connected
-        through a relay.
+        The method does nothing unless at least one peer is connected through a relay. `get_peers_without_file_relay`
+        later reads the cached responses.
         """
         if self._nursery is None:
             return
@@ -560,7 +561,7 @@ class Libp2pTransport:
                 )
 
     async def serve_request_stream(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
-        """Handle requests on a stream that a peer opened, and cancel the stream that it replaces.
+        """Handle the requests on a stream that a peer opened, and stop serving that peer's previous stream.
 
         Only the newest stream is served, because a peer opens a new stream only after giving up the previous stream.
         """

@@ -45,8 +45,8 @@ _CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
 class AccessGrant(Generic[U_co]):
     """Proof that specific asset versions passed the access checks for a specific use and receiver.
 
-    A grant is valid only within the call on the node's worker thread that created it. A later call must repeat the
-    checks.
+    A grant is short-lived. It is created during one function call on the node's worker thread, and is valid only until
+    that call returns. A later call must repeat the checks.
     """
 
     def __init__(self, request: AccessRequest[U_co], token: _ConstructorToken) -> None:
@@ -135,8 +135,11 @@ def needs_new_decision(coalition_permit: CoalitionPermit) -> bool:
 def find_start_blockers(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
     """Return the cause codes that explain why an intent's unused permit can't be used to start work.
 
-    Only problems that require the members to vote again are included. The result is empty if the intent has no unused
-    permit, or if the permit has expired. Records that this node has not received yet are not reported as a cause.
+    Only problems that require the members to vote again are included. The result is empty in these cases:
+
+    - The intent has no unused permit.
+    - The permit has expired.
+    - This node has not yet received the records that it needs to check the permit.
     """
     permit = find_unused_permit(core, intent)
     if permit is None:

@@ -67,10 +67,10 @@ def _get_blocked_state(blocker: UnmetCondition) -> Literal["declined", "outdated
 def list_copy_blockers(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[CodedReason]:
-    """Return the causes that currently block copying a version to a partner, limited to those to fix first.
+    """Return the causes that block copying a version to a partner, limited to those that should be fixed first.
 
-    If one cause blocks the version permanently, return only that cause, so that nobody is asked to approve the version
-    in vain.
+    If one cause blocks the copy permanently, return only that cause. Otherwise, someone might be asked to approve a
+    version that can never be copied.
     """
     ((_, version),) = request.versions
     if (blocker := _find_permanent_blocker(unmet)) is not None:
@@ -89,13 +89,13 @@ def list_copy_blockers(
 
 @dataclass(frozen=True, slots=True)
 class CopyStatus:
-    """The approval status of copying one asset version to one member, or to all members (`EVERYBODY`).
+    """Whether one asset version has been approved for copying to one member, or to all members (`EVERYBODY`).
 
     Attributes:
-        missing_approvals: the approvals and owner consents that are still missing in the coalition for which the status
-            was requested.
-        causes: why the copy is not allowed, taking all of the node's coalitions into account.
-        reason: why the version is declined or outdated.
+        missing_approvals: the approvals and owner consents that are still missing. This covers only the coalition that
+            the caller asked about.
+        causes: why the copy is not allowed. This covers all of the node's coalitions.
+        reason: the explanation for a status of `declined` or `outdated`.
         last_approved: the newest version of the same partition that has been copied to the recipient.
     """
 

@@ -73,10 +73,10 @@ def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterat
 
 
 def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a permit's votes don't justify it, or if a record that it relies on is missing.
+    """Yield an unmet condition if a permit's votes don't justify the permit, or if a supporting record is missing.
 
-    Every such record must be present. Otherwise, a partner could get access by leaving out a record that has been
-    revoked.
+    Every record that the permit relies on must be present. Otherwise, a partner could get access by leaving out a
+    record that has been revoked.
     """
     for core, intent, permit in request.permits:
         record_set = core.record_set

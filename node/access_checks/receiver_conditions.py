@@ -52,8 +52,10 @@ from comity.protocol.pooling.records import is_site_response_asset
 def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition unless a version's writer and receiver have exactly one coalition in common.
 
-    Only the coalitions that have a record of the version count. The check also fails if one of those coalitions has
-    removed the writer as a member, until the writer runs `comity coalition leave`.
+    Only the coalitions that have a record of the version count.
+
+    The check also fails if one of those coalitions has removed the writer as a member. In that case, it keeps failing
+    until the writer runs `comity coalition leave`.
     """
     for core, version in request.versions:
         asset, shared = version.body.asset, list_shareable_records(core, version, request.receiver)
@@ -95,8 +97,8 @@ def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
 def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition if the node was restored from a backup and the operator hasn't confirmed the restore.
 
-    The operator may have stopped sharing an asset after the backup was taken. No other node can restore that fact, so
-    the asset would be shared again by mistake.
+    The operator may have stopped sharing an asset after the backup was taken. The restored node can't learn this from
+    any other node, so without this check it would share the asset again by mistake.
     """
     if request.core.restore_state.find_unconfirmed_restore() is not None:
         yield UnmetCondition.from_refusal(
@@ -120,10 +122,14 @@ def _iter_unmet_release_conditions(
 def _get_coalition_name_for_hint(
     request: AccessRequest[AccessKind], core: CoalitionCore, version: VersionRecord
 ) -> str:
-    """Return the coalition name to put in a command that an error message suggests, or `""` if none is needed.
+    """Return the coalition name to include in a command that an error message suggests, or `""` to omit the name.
 
-    The name is needed only if a coalition that the receiver is not in also has release rules and a record of the
-    version.
+    The error is about copying a version to a partner. The command needs a name only if it could be ambiguous, because
+    there is another coalition that meets all of these conditions:
+
+    - The partner is not a member of it.
+    - It has a record of the version.
+    - It has release rules.
     """
     shared = [holder for holder, _ in list_shareable_records(core, version, request.receiver)]
     others = (holder for holder, _ in list_records_across_coalitions(core, version) if holder not in shared)
@@ -155,10 +161,12 @@ def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[Unme
 
 
 def check_owner_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each other owner of a version that must consent to a copy but has not.
+    """Yield an unmet condition for each owner whose consent is missing for copying a version to a partner.
 
-    An owner's consent is required if a policy has release rules, or if the owner shared its data with a list of
-    recipients that excludes the receiver.
+    This applies to the version's owners other than its writer. An owner's consent is required in either of these cases:
+
+    - A policy has release rules.
+    - The owner shared its data only with a list of recipients, and the partner is not on that list.
     """
     yield from _iter_unmet_release_conditions(
         request, lambda unmet_needs: ReleaseNeeds(owners=unmet_needs.owners)

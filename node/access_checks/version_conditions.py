@@ -88,9 +88,10 @@ def check_current_rules_not_stricter(request: AccessRequest[AccessKind]) -> Iter
 
 
 def check_no_coalition_skipped(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each coalition that governs a version's asset but never decided on the version.
+    """Yield an unmet condition for each coalition that should have voted on a version but never did.
 
-    A coalition is ignored if it would have had no reason to block or restrict the version.
+    A coalition should have voted if it governs the version's asset and could have had a reason to block or restrict the
+    version.
     """
     for core, version in request.versions:
         deciding = {holder.coalition for holder, _ in list_records_across_coalitions(core, version)}

@@ -1,6 +1,9 @@
-"""Queues and throttles AI agents' calls to the node's worker thread, which is also the thread that votes.
+"""Queues and throttles AI agents' calls to the node's worker thread, so that agents don't hold up voting.
 
-The module also ensures that at most one call at a time waits for the outcome of a given agent request.
+The same thread casts the node's votes.
+
+An agent can also make a call that waits for the outcome of one of its earlier requests. This module allows only one
+such waiting call per request.
 """
 
 from __future__ import annotations
@@ -35,9 +38,10 @@ class AgentCallQueue:
     async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
         """Wait for an agent's turn to use the node's worker thread, and keep the turn during the `with` block.
 
-        Because agents take turns, a vote never waits behind more than one agent call. Pass `is_counted=True` if the
-        call counts toward the agent's request limit. Other calls are throttled instead, by limiting the agent's share
-        of the thread's time.
+        Votes run on the same thread. Because agents take turns, a vote never waits behind more than one agent call.
+
+        Pass `is_counted=True` if the call counts toward the agent's request limit. A call that doesn't count is
+        throttled instead, so that the agent gets only a limited share of the thread's time.
         """
         if is_counted:
             async with self._thread_lock:
@@ -57,10 +61,10 @@ class AgentCallQueue:
 
     @asynccontextmanager
     async def register_sole_waiter(self, request: str) -> AsyncGenerator[None]:
-        """Make the current call the only one that waits for a given agent request, during the `with` block.
+        """Register the current call as the only one that is waiting for the outcome of an agent's request.
 
-        Any earlier call that is waiting for the same request is canceled. A later call cancels this block in the same
-        way.
+        Entering the `with` block cancels any earlier call that is waiting for the same request. Likewise, the block is
+        canceled if a later call starts waiting for that request.
         """
         while (earlier := self._waiters.get(request)) is not None:
             earlier[0].cancel()

@@ -71,9 +71,10 @@ class PermittedCall:
     """The intents of earlier requests that this call has found to be no longer reusable."""
 
     async def _call_on_worker_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call `function` on the worker thread after waiting in the agent call queue.
+        """Call `function` on the node's worker thread, after waiting for the agent's turn to use that thread.
 
-        Cancellation takes effect here, unless the agent's call has already materialized a version.
+        If the agent's tool call has been canceled, the cancellation takes effect in this method. However, a tool call
+        that has already materialized a version can no longer be canceled.
         """
         with trio.CancelScope(shield=bool(self.request.version)):
             async with self.calls.acquire_worker_thread(self.agent.subject, is_counted=self.is_counted):
@@ -83,8 +84,8 @@ class PermittedCall:
     def _get_filter_list_versions(self, tables: list[QueryTable], asset: str) -> object:
         """Return the latest version of each filter list that may apply to an agent's call.
 
-        This covers the extracts of the tables that the call reads (`tables`) and, if the call writes one, its output
-        asset (`asset`).
+        A filter list may apply to the extract of any table that the call reads (`tables`). It may also apply to the
+        asset that the call writes (`asset`), if there is one.
         """
         step = catalogue.build_base_step(self.request, [], None)
         steps = [catalogue.build_extract_step(step, tables, self.agent.first_credential.member)]
@@ -114,10 +115,10 @@ class PermittedCall:
         return bool(parts) and submitted_keys == {part.core: part.chosen.draft.dedup for part in parts}
 
     async def _require_unchanged_decision(self, permitted: PermittedStep, *, may_have_waited: bool) -> None:
-        """Check that an earlier decision still permits the same outputs.
+        """Check that the decision on an already permitted step still allows the same outputs.
 
-        If the caller has had to wait, for example for an approval, it passes `may_have_waited=True`. The step's inputs
-        must then also still be the latest versions.
+        Pass `may_have_waited=True` if time may have passed since the step was submitted, for example while waiting for
+        an approval. The method then also checks that the step's inputs are still the latest versions.
 
         Raises:
             `StaleDecisionError`: if either check fails.
@@ -164,16 +165,17 @@ class PermittedCall:
         return PermittedStep(step, await self._submit_and_await_votes(step, deadline)), tables
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
-        """Return the agent's earlier requests whose permits this request might reuse, smallest extract first.
+        """Return the agent's earlier requests whose permits the current request might reuse, smallest extract first.
 
         An earlier request qualifies only if all of these are true:
 
-        - Its extract contains every table version that this request reads.
+        - Its extract contains every table version that the current request reads.
         - It has the same credential and purpose.
-        - It has the same SQL, or neither request's SQL has been signed by a reviewer or an author.
-        - If its extract has more tables than this request needs, the extract didn't fail.
+        - It has the same SQL. Different SQL is allowed if nobody has signed either statement as its reviewer or author.
+        - Creating its extract didn't fail. This matters only if the extract has more tables than the current request
+          needs.
 
-        As a side effect, requests that read other versions of the same tables are added to `self.outdated`.
+        As a side effect, earlier requests that read other versions of the same tables are added to `self.outdated`.
         """
         request, now = self.request, self.service.core.clock.now()
         candidates = [
@@ -276,7 +278,10 @@ def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str
 
 
 def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
-    """Return an intent's status, and request a new vote if its permit has expired or would not be granted now."""
+    """Return an intent's status, and request a new vote if its permit is stale.
+
+    A permit is stale if it has expired, or if this node would now vote differently.
+    """
     response, is_stale = decisions.resolve_step_decision(core, intent), False
     if response.outcome not in PERMITTED_OUTCOMES:
         return response

@@ -190,11 +190,13 @@ def read_aggregate_table(
     """Read the stored aggregates of a pooled query, as a table for display.
 
     The aggregates are either this organization's response as a site, or the combined result of a query that this
-    organization sent. If the file is sealed, the node records that it used the decryption key, with `key_release` as
-    the template for that record.
+    organization sent.
+
+    If the aggregates are sealed, the node decrypts them and records its use of the key. `key_release` supplies the
+    details for that record.
 
     Raises:
-        `RequestRefusedError`: with the code `data_unreadable` if the file is missing or corrupt.
+        `RequestRefusedError`: with the code `data_unreadable` if the file with the aggregates is missing or corrupt.
     """
     for core, version in list_records_across_coalitions(*grant.request.versions[0]):
         stored_aggregates, question = (

@@ -1,6 +1,7 @@
 """Starts, limits, and stops runners, which are the subprocesses that read table data for the node.
 
-There is one runner for each active agent credential, one for previews of results, and one for pooled queries.
+Each active agent credential has its own runner. One more runner reads the rows that approvers preview, and another runs
+pooled queries.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ log = structlog.get_logger("comity.node.agents")
 
 
 def _delete_extract_folders(extracts: Path, name: str = "") -> None:
-    """Delete the extracts of the runner `name`, or of all runners if `name` is empty, both on disk and in memory."""
+    """Delete the extracts that a query subprocess (a runner) has stored, both on disk and in memory.
+
+    `name` identifies the runner. If it is empty, the extracts of all runners are deleted.
+    """
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
         shutil.rmtree(get_sealed_extracts_folder(extracts, create=False) / name, ignore_errors=True)
@@ -108,7 +112,7 @@ class RunnerManager:
     approvers who preview a version's rows.
 
     Attributes:
-        has_data: Whether the node's settings specify a location from which those rows can be read.
+        has_data: Whether the node's settings specify a location from which a runner can read rows for previews.
     """
 
     def __init__(self, home: NodeDirectory, config: Config) -> None:

@@ -129,9 +129,11 @@ class QueryTable:
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
-        """Build the request that asks the query subprocess for this table's column types.
+        """Build a request for this table's column types, to send to the subprocess that runs queries.
 
-        If an obligation such as masking replaces a column's values, the column is omitted, because its type changes.
+        The request omits any column whose values an obligation replaces, for example by masking, because replacing the
+        values changes the column's type.
+
         Returns `None` if the table's latest version is too large, or if an obligation replaces a whole class of
         columns.
         """
@@ -328,11 +330,12 @@ def _replace_step_outputs(step: StepRequest, outputs: list[OutputSpec]) -> StepR
 
 
 def build_extract_step(step: StepRequest, tables: Sequence[QueryTable], member: str) -> StepRequest:
-    """Return a copy of `step` that has one output for each table in `tables`: that table's extract.
+    """Return a copy of `step` whose outputs are the extracts of `tables`, one extract per table.
 
-    Each extract lists all of the tables as its inputs, so that rules can see which data is being combined. The
-    exception is a table from a coalition that the extracted table isn't in. Listing it would make that coalition vote
-    on the extract and learn the extract's name.
+    Each extract lists all of the tables as its inputs, so that rules can see which data is being combined.
+
+    There is one exception: the extract of table A doesn't list table B if B is in a coalition that A is not in. Listing
+    B would make that coalition vote on A's extract, and so learn the extract's name.
     """
     cores = {table.asset: table.get_coalition_cores() for table in tables}
     outputs = [

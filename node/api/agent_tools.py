@@ -266,9 +266,10 @@ class _ToolCall(PermittedCall):
     def _build_catalog_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
         """Build one table's entry in the list that an agent's `assets` tool returns.
 
-        Returns two lists of at most one item each: the entry, and a request to look up the table's column types. The
-        entry is omitted if the agent would be refused access to the table. The request is included only if access would
-        be permitted right away.
+        Returns a pair of lists, each with at most one item:
+
+        - The table's entry. This list is empty if the agent would be refused access to the table.
+        - A request to look up the table's column types. This list is empty unless access would be permitted right away.
         """
         try:
             table = catalogue.require_queryable_table(self.agent, asset)
@@ -499,8 +500,8 @@ class _ToolCall(PermittedCall):
     ) -> ToolResponse:
         """Run an agent's `query` or `make` call, starting over if a decision or filter list changes during the call.
 
-        The call stops at the first step that is not permitted. If a step is deferred, wait until `deadline` for it to
-        be permitted.
+        Each call runs as one or more governed steps, and stops at the first step that is not permitted. If a step is
+        deferred, the call waits for a permit until the time `deadline`.
         """
         asset = ""
         if isinstance(tool_arguments, forms.MakeArguments):

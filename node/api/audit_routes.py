@@ -102,10 +102,10 @@ def _find_missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes,
 async def _find_missing_intents(
     service: CoalitionService, member: str, vote_range: HistoryCursor
 ) -> VoteComparisonResponse:
-    """Request one page of a member's votes, and report the intents that were voted on but that this node lacks.
+    """Find intents that are missing from this node, by requesting one page of another member's votes.
 
-    An intent is reported only if the member also provides the intent's record, signed by the intent's author. Nothing
-    is stored.
+    An intent that the member voted on is reported as missing only if the member also provides the intent's record,
+    signed by the intent's author. Nothing that the member sends is stored.
     """
     core = service.core
     frame = await _send_member_request(service, member, VoteHistoryRequestFrame(vote_range))

@@ -26,9 +26,11 @@ async def request_challenges(
 ) -> list[VerifiedRecord[Challenge]]:
     """Ask the other members for challenges, which a step uses to prove that its attestation evidence is fresh.
 
-    Returns when the timeout expires or f+1 members have responded, where f is the number of faulty members that the
-    coalition tolerates. Challenges for a TPM are the exception, and wait for all connected members. Each of those
-    contains a secret that the TPM must decrypt, and a dishonest member's secret may be undecryptable.
+    The function waits until f+1 members have responded or the timeout expires. Here, f is the number of faulty members
+    that the coalition tolerates.
+
+    When the challenges are for a TPM, the function waits for all connected members instead of f+1. A TPM challenge
+    contains a secret that the TPM must decrypt, and a dishonest member could send a secret that can't be decrypted.
     """
     core, challenges = service.core, list[VerifiedRecord[Challenge]]()
     epoch = await service.call(lambda: core.record_set.epoch)

@@ -1,8 +1,10 @@
 """The request context and helpers that all API routes share.
 
 This module selects a request's node and coalition, checks roles, detects retries, fetches lineage, and builds JSON
-responses. One process can run several nodes but creates the routes only once, so a route looks up its node in each
-request.
+responses.
+
+One process can run several nodes, and those nodes share a single set of routes. A route therefore has to look up which
+node each request is for.
 """
 
 from __future__ import annotations
@@ -135,12 +137,13 @@ class RequestContext:
         return self.service.core
 
     async def authorize_request(self, target: object) -> None:
-        """Refuse a request if it is outside the scope of a worker's token, or requires an unavailable coalition.
+        """Refuse an API request that the calling worker may not make, or that needs an unavailable coalition.
 
         `target` is the request body, or the ID from the request's path.
 
         Raises:
-            `RequestRefusedError`: with the code `outside_of_token` or `governance_missing`, respectively.
+            `RequestRefusedError`: with the code `outside_of_token` if the worker's token doesn't cover the request, or
+                `governance_missing` if a coalition is unavailable.
         """
         if self.core.coalitions.unavailable:
             await self.service.call(require_coalitions_available, self.core, target)

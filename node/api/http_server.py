@@ -115,7 +115,7 @@ def open_port(address: str, setting: str) -> socket.socket:
 async def serve_on_socket(app: Any, path: Path, *, task_status: trio.TaskStatus[list[str]]) -> None:
     """Serve an ASGI application on a Unix socket until canceled, then remove the socket.
 
-    A client can repeat any request that has received a response.
+    It is safe for a client to send a request again, even if the server has already responded to that request.
 
     Raises:
         `ConfigError`: if the socket cannot be opened (see `open_socket`).

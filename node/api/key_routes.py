@@ -1,6 +1,7 @@
 """The API routes that fetch the keys for sealed inputs from their writers, and report which versions must be sealed.
 
-Keys pass through the reader's node only in wrapped (encrypted) form.
+A key travels from the writer to the step that reads the input, by way of that step's node. The key stays wrapped
+(encrypted) while it passes through that node.
 """
 
 from __future__ import annotations

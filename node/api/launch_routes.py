@@ -1,4 +1,7 @@
-"""The API routes with which Dagster's run launcher and queue request decisions on runs, and poll and end held runs."""
+"""The API routes for the launch gate, which holds a Dagster run in the queue until the run is permitted.
+
+Dagster uses these routes to request decisions on a run, to poll a held run's status, and to end a held run.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +95,10 @@ async def abandon_held_run(at: NodeContextParam, body: AbandonRunRequest) -> Res
 
 
 def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:
-    """Return a held run's status, which is `unknown` if the run is outside the scope of the calling worker's token."""
+    """Return the status of a Dagster run that the launch gate is holding in the queue.
+
+    The status is `unknown` if the caller is a worker whose token doesn't cover the run.
+    """
     if at.worker is not None and not is_within_token_scope(at.core, at.worker, AbandonRunRequest(run)):
         return HeldRunStatus(run, "unknown")
     return launches.get_run_status(at.core, run)

@@ -1,6 +1,7 @@
-"""The API routes for operators.
+"""The API routes for a node's operator.
 
-They submit signed records, preview results and withheld rows, withdraw intents, and publish reports on versions.
+With these routes, an operator can submit signed records, preview versions that await approval, view withheld rows,
+withdraw intents, and publish verification reports on versions.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ async def submit_signed_record(at: NodeContextParam, body: SubmitRecordRequest) 
 async def _select_record_coalition(at: RequestContext, data: bytes) -> RequestContext:
     """Return the request context for the coalition that an encoded record belongs to.
 
-    If the record is invalid, or the node is not in that coalition, the given context is returned unchanged. The error
-    is then reported when the record is submitted in that context.
+    If the record is invalid, or the node is not in the record's coalition, the current request context is returned
+    unchanged. No error is raised here, because submitting the record will report the problem.
     """
     try:
         record = decode_record(data)

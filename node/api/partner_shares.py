@@ -86,8 +86,10 @@ async def _refresh_node_shares(
 ) -> None:
     """Find out which partitions a partner's node shares, and append them to the `shared_slots` list.
 
-    Also fetch the settings of those shares, such as their recipient lists, and the records of any versions that this
-    node lacks.
+    The function also fetches two things from that node:
+
+    - The settings of its shares, such as their recipient lists.
+    - The records of any shared versions that this node lacks.
     """
     service = at.service
     slots = await _fetch_shared_partitions(service, node)
@@ -110,10 +112,10 @@ async def _find_unfetched_partitions(
 
 
 def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
-    """Filter record IDs down to the records that this node has stored completely.
+    """Return those of the given record IDs that this node has stored completely.
 
-    A record that a version was copied to a partner can arrive before the record of the version itself. Such a record
-    counts only once the version's record is stored too.
+    Some records state that a version was copied to a partner. Such a record can arrive before the version's own
+    materialization record, and doesn't count as complete until both records are stored.
     """
     records = [record for record in core.store.get(ids) if not _is_missing_from_latest_versions(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
@@ -127,9 +129,10 @@ def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[b
 
 
 def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) -> bool:
-    """Check whether a stored materialization record is newer than the node's index of latest versions shows.
+    """Check whether a stored materialization record is missing from the node's index of latest versions.
 
-    The index lags behind when the node received the record only as part of another member's vote request.
+    This is the case if the record is newer than every version in the index. It happens when the node received the
+    record only as part of another member's vote request.
     """
     version = try_decode_record(record, MaterializationRecord)
     if version is None:
@@ -141,8 +144,8 @@ def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) 
 async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list[SharedPartition]:
     """Ask a partner's node which asset partitions it shares.
 
-    Partitions are dropped from the response unless that partner is the asset's writer. The result is empty if the
-    partner runs an earlier version of Comity.
+    The result includes only assets that the partner itself writes. It is empty if the partner runs an earlier version
+    of Comity.
     """
     slots: list[SharedPartition] = []
     for _ in range(PAGES_MAX):

@@ -141,8 +141,8 @@ async def _fetch_listing(
 def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing: PartnerListing) -> None:
     """Save a partner node's share terms, such as recipient lists, merged with the terms that it sent earlier.
 
-    If the partner no longer lists an asset, the asset is saved as unshared and with no recipients. It is not forgotten,
-    because the partner may simply have lost the terms.
+    If the partner no longer lists an asset, the asset is saved as unshared and with no recipients. The asset's entry is
+    kept rather than deleted, because the partner may simply have lost its copy of the terms.
     """
     known_listing, restores = core.partner_shares.by_node.get(node), len(core.restore_state.read_restores())
     if listing is known_listing and listing.restores == restores:

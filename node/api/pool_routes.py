@@ -57,7 +57,7 @@ async def _select_requested_cores(at: RequestContext, request: Request) -> list[
 async def _select_table_coalition(
     at: RequestContext, request: Request, table: str, *, prefer_own_offer: bool = False
 ) -> RequestContext:
-    """Return the request context for the one coalition whose policy defines `table`.
+    """Return the request context for the one coalition whose policy defines `table` for pooled queries.
 
     If `prefer_own_offer` is true, coalitions in which this organization has offered the table take precedence.
     """

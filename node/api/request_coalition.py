@@ -95,7 +95,7 @@ def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[Coalition
 
 
 def _governs_member_asset(core: CoalitionCore, name: str) -> bool:
-    """Check whether a coalition's policies cover the asset `name` and one of its members writes that asset."""
+    """Check whether a coalition both governs the asset `name` and has the asset's writer as a member."""
     return (
         is_asset_governed(core, name)
         and core.record_set.epoch.find_asset_writer(resolve_asset_id(core, name)) is not None

@@ -195,7 +195,10 @@ async def fetch_file_range(at: NodeContextParam, body: FetchRangeRequest) -> Res
 
 
 async def _store_share_terms(at: RequestContext, permit: bytes, node: str) -> None:
-    """Fetch a writer's share terms, including recipient lists, and store them before a step can use the shared rows."""
+    """Fetch and store the terms on which a partner shares its assets, such as the lists of allowed recipients.
+
+    The terms must be stored before a step can use the shared rows.
+    """
     if not await at.dependencies.sharing.partner_terms.refresh(
         at.service, at.dependencies.home, node, permit
     ):

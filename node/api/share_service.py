@@ -164,10 +164,11 @@ async def _run_ignoring_store_errors(service: CoalitionService, work: Callable[[
 
 
 def _pop_changed_partitions(core: CoalitionCore) -> Mapping[str, set[str]]:
-    """Return the shared partitions that are affected by newly arrived records, grouped by asset.
+    """Return the partitions of shared assets that are affected by newly arrived records, grouped by asset.
 
-    Each call removes one batch from the queue of new-record notifications. A record about a version affects that
-    version's partition. A record about releasing a whole asset affects all of the asset's partitions.
+    The node queues a notification for each new record, and each call consumes one batch from that queue. A record about
+    one version affects only that version's partition. A record about the release of a whole asset affects all of the
+    asset's partitions.
     """
     partitions_by_asset: defaultdict[str, set[str]] = defaultdict(set)
     by_subject = {compute_release_subject(asset): asset for asset in _list_shared_assets(core)}

@@ -114,9 +114,8 @@ async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: fl
 async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadResponse:
     """Verify that an input's bytes match the version that the reading step should be using.
 
-    If the read belongs to an intent, the decision on that intent determines the version. Otherwise, the step must use
-    the latest version. The node asks the asset's writer which version is the latest, because signatures alone would
-    also validate an older one.
+    If the step has an intent, the decision on that intent determines the version. Otherwise, the step must use the
+    latest version. Signatures alone can't prove that a version is the latest, so the node asks the asset's writer.
 
     If the writer is not connected, the node relies on the latest version that it knows of, or on the file of signed
     records that is stored next to the data.
@@ -170,11 +169,12 @@ async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest
 
 
 async def _await_witnesses_after_start(service: CoalitionService) -> None:
-    """If the node has just started, wait for its witnesses to check whether its disk was reverted.
+    """If the node has just started, wait for witnesses to check that its disk wasn't reverted to an older state.
 
-    The wait ends when one partner has responded in each coalition that has witnesses, or after a timeout. Without the
-    wait, a single-member coalition, which needs no partner's vote, could decide steps from a disk that was reverted to
-    an earlier state.
+    The wait ends after a timeout, or as soon as every coalition with witnesses has had a response from one partner.
+
+    The wait matters if the node also has a single-member coalition. Such a coalition needs no partner's vote, so it
+    could otherwise decide steps from outdated data on a reverted disk.
     """
     clock = service.core.clock
     if (remaining_s := min(clock.started - clock.get_precise_time(), 0) + STARTUP_WITNESS_WAIT_S) <= 0:
@@ -196,9 +196,10 @@ async def _await_witnesses_after_start(service: CoalitionService) -> None:
 
 
 def _provides_evidence_to_coalition(core: CoalitionCore, requests: Iterable[StepRequest]) -> bool:
-    """Check whether any of the steps will submit attestation evidence to the partners in this coalition.
+    """Check whether any of the given steps will submit attestation evidence to the partners in this coalition.
 
-    Challenges are requested only in that case, because the requests would otherwise reveal when internal steps run.
+    Only then does the node ask those partners for challenges, which prove that evidence is fresh. Asking for every step
+    would reveal to the partners when this organization's internal steps run.
     """
     governance = core.record_set.get_governance() if uses_challenges(core) else None
     measured_steps = [request for request in requests if request.context is not None and request.outputs]
@@ -210,7 +211,7 @@ def _provides_evidence_to_coalition(core: CoalitionCore, requests: Iterable[Step
 
 
 async def fetch_latest_partner_versions(service: CoalitionService) -> None:
-    """Request from the connected partners the latest versions of the assets that the policies refer to by name."""
+    """Fetch the latest version of each partner asset that the policies mention by name, if its writer is connected."""
     core = service.core
     names = await service.call(list_partner_assets_in_policy, core)
     realm = await service.call(get_default_environment, core)
@@ -235,10 +236,10 @@ def _build_input_partition(core: CoalitionCore, name: str, partition: str, realm
 
 
 def _list_partitions_to_refresh(core: CoalitionCore, request: ReadRequest) -> list[InputPartition]:
-    """Return a list containing the partition that is about to be read, so that its latest version is fetched.
+    """Return the partition whose latest version should be fetched before a step reads it, as a one-item list.
 
-    The list is empty if only the node's other coalitions govern the asset. Asking about the asset in this coalition
-    would reveal it to members who shouldn't know about it.
+    The list is empty if the node is in several coalitions and this coalition doesn't govern the asset. Asking this
+    coalition's members about the asset would reveal that the asset exists.
     """
     is_known = not core.coalitions.has_multiple or is_asset_governed(core, request.asset)
     return (

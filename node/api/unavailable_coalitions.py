@@ -1,8 +1,11 @@
 """Handles API requests while one of the node's coalitions is unavailable.
 
-Requests are refused if that coalition would have to record them. Assets from partners in that coalition are still
-listed. New steps are blocked separately, by `require_coalitions_available` in `comity.node.core.coalitions`. Call these
-functions on the node's worker thread.
+A request is refused if the unavailable coalition would have to record it. However, the assets of that coalition's
+partners still appear in listings.
+
+This module doesn't block new steps. That is done by `require_coalitions_available` in `comity.node.core.coalitions`.
+
+Call this module's functions on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -34,13 +37,13 @@ from comity.protocol.errors import ConfigError
 
 
 def require_coalitions_available(core: CoalitionCore, target: object) -> None:
-    """Refuse a request with `governance_missing` if it depends on a coalition that is unavailable.
+    """Refuse a request with the code `governance_missing` if it depends on a coalition that is unavailable.
 
     A request depends on a coalition if the coalition governs the request's assets, or may have the record that the
-    request refers to. There are two exceptions:
+    request refers to. Two kinds of request are allowed anyway:
 
-    - An asset in audit mode may be read without an intent.
-    - A release may be checked if this node has the version's record.
+    - A request to read an asset in audit mode, made without an intent.
+    - A request to check whether a partner may receive a version, if this node has the version's record.
 
     `target` is a request body or an intent ID. Call this only while at least one coalition is unavailable.
     """

@@ -68,7 +68,7 @@ class ProjectPolicyChecker:
         - The coalition has a single member.
         - The rules contain an error, or they add protection to one of the step's outputs.
 
-        If a step submits a second intent after it has run, that intent is not checked.
+        Some steps submit a follow-up intent after they have run. The check is skipped for such an intent.
         """
         if step.follows:
             return [], []
@@ -164,8 +164,8 @@ def _compare_with_published(
 ) -> _UnpublishedEdit | None:
     """Describe how a project's policy differs from the published policy, or return `None` if they are the same.
 
-    `cores` lists the coalitions in which the policy may have been published. If one of them has this organization as
-    its only member, that one is considered first.
+    `cores` lists the coalitions in which the policy may have been published. This organization's single-member
+    coalition, if listed, is compared first.
     """
     source = _compile_policy(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_sole_member)

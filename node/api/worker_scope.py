@@ -43,9 +43,10 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 
 
 def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:
-    """Refuse a request with `outside_of_token` unless the worker's token covers its assets and environment.
+    """Refuse a worker's request unless the worker's token covers the request's assets and environment.
 
-    `target` is a request body or an intent ID. An intent or version that this coalition does not have passes the check.
+    The refusal has the code `outside_of_token`. `target` is a request body or an intent ID. The check passes if the
+    request refers to an intent or version that this coalition has no record of.
     """
     match target:
         case bytes():

@@ -1,8 +1,8 @@
 """Finds the revocations, invalidations, code reviews, and vouchers to show in a row of an audit report.
 
-The row's "Found since" field lists revoked keys, revoked approvals, and invalidated versions, regardless of when they
-were recorded. To decide whether the signer of such a record was authorized, this module uses the same functions as
-voting does. A report therefore lists the same records as `comity why`.
+Each row has a "Found since" field, which lists revoked keys, revoked approvals, and invalidated versions, regardless of
+when they were recorded. A revocation or invalidation counts only if its signer was authorized. This module checks that
+authorization with the same functions that nodes use to vote, so a report lists the same records as `comity why`.
 """
 
 from __future__ import annotations
@@ -171,10 +171,10 @@ class AdverseRecordFinder:
         self._findings_by_authority: dict[bytes, list[AdverseFinding]] = {}
 
     def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
-        """Return the findings, such as revocations and invalidations, that affect the given records, oldest first.
+        """Return the problems, such as revocations and invalidations, that affect the given records, oldest first.
 
-        This includes those that affect a certificate or credential on which one of the records relies. Suspensions that
-        ended before the time `at` are omitted.
+        A problem also affects a record if it concerns a certificate or credential that the record relies on.
+        Suspensions that ended before the time `at` are omitted.
         """
         findings = {
             (finding.record.header.at, finding.record.id, finding.target.id): finding
@@ -193,10 +193,10 @@ class AdverseRecordFinder:
         return any(finding.what == "revoked" for finding in self._get_record_findings(record))
 
     def list_counted_code_statements(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
-        """Return the code reviews and authorship claims that every one of the given votes accepted as valid.
+        """Return the code reviews and authorship statements that all given votes on an intent accepted as valid.
 
-        The result has one entry for each group of output partitions that the intent evaluates together. It is empty if
-        a required record is missing.
+        An intent divides its output partitions into groups that are evaluated together, and the result has one entry
+        per group. The result is empty if a required record is missing.
         """
         verified_records = _LazyVerifiedRecords(self._find_verified)
         try:
@@ -215,7 +215,8 @@ class AdverseRecordFinder:
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """Yield the vouchers that a permit relies on, formatted for the `vouched_by` field of an audit report.
 
-        Only the vouchers for the output partitions in `group` are included.
+        `group` is a set of the intent's output partitions. Only the vouchers that those partitions rely on are
+        included.
         """
         vote_request = (
             self._history.find(permit.ask)
@@ -249,7 +250,7 @@ class AdverseRecordFinder:
         return self._findings_by_authority[authority]
 
     def _list_authority_chain(self, authority: bytes | None) -> list[StoredRecord]:
-        """Return the certificate or credential with the ID `authority`, followed by the credentials above it."""
+        """Return the certificate or credential with the ID `authority`, followed by its delegation chain."""
         links: list[StoredRecord] = []
         while authority is not None and len(links) <= CHAIN_MAX and (link := self._history.find(authority)):
             links.append(link)
@@ -289,10 +290,13 @@ class AdverseRecordFinder:
                     )
 
     def _find_rules_allowing_report(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
-        """Return the latest taxonomy and policy records, if they entitle the signer of a report to make it.
+        """Return the rules that entitle someone to report a problem with a record, such as an incorrect version.
 
-        Here, `report` is a signed record, such as an invalidation, about another record (`target`). The result is empty
-        if the signer is not entitled, or if the report or the signer's credential has been revoked.
+        `report` is the signed report, and `target` is the record that it is about. The rules are returned as the latest
+        taxonomy and policy records.
+
+        The result is empty if those rules don't entitle the report's signer. It is also empty if the report or the
+        signer's credential has been revoked.
         """
         rules = self._history.get_latest_policy_records()
         for link in trace_report_credentials(report, self._verified_authorities):

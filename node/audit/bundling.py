@@ -26,7 +26,7 @@ RecordsById = dict[bytes, StoredRecord]
 
 
 class _BundleTooLargeError(Exception):
-    """The target records have more dependencies than fit in one bundle."""
+    """The records to be bundled have more dependencies than fit in one bundle."""
 
 
 class ReportBundleBuilder:
@@ -94,9 +94,10 @@ class ReportBundleBuilder:
             yield targets, records
 
     def _collect_dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
-        """Return all records needed to verify the target records, and the IDs of any that are missing.
+        """Return all records needed to verify the records in `targets`, and the IDs of any that are missing.
 
-        This includes the taxonomy and policies of each epoch in which a collected vote was cast.
+        If the needed records include votes, they also include the taxonomy and policies under which those votes were
+        cast.
         """
         records, missing, size = RecordsById(), set[bytes](), 0
 

@@ -271,10 +271,10 @@ class _LogChecker:
 def add_late_records(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, marks: Sequence[LogTimestamp]
 ) -> None:
-    """Find the records that entered the log long after their own timestamps, and add them to `verdict`.
+    """Find records that entered a node's log long after their own timestamps, and add them to an audit's `verdict`.
 
-    A signed checkpoint shows that a record was not yet in the log at the checkpoint's time. The record is late if its
-    own timestamp is more than `LATE_S` seconds before that time.
+    `verdict` is the result of checking an audit report's log. A record is late if a signed checkpoint shows that the
+    log still lacked the record more than `LATE_S` seconds after the record's own timestamp.
     """
     manifest, ordered = audit.log or LogManifest(), sorted(marks, key=lambda mark: mark.place)
     positions, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]

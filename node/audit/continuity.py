@@ -212,12 +212,13 @@ def _add_discontinuity_findings(
 def _find_removed_or_moved_records(
     earlier: Path, old: LogManifest, origin: str, common_count: int, folder: Path, new: LogManifest
 ) -> tuple[str, dict[bytes, HeaderSummary | None]]:
-    """Find the first records in the earlier report's log that are missing from the newer report.
+    """Find the records that were removed from a node's log between an earlier audit report and a newer one.
 
-    If none is missing, find the first record that moved to another position instead.
+    Only the first few removed records are returned. If none was removed, the first record that moved to another log
+    position is returned instead.
 
     Returns:
-        A label that says whether the records were removed or moved, and their headers by record ID.
+        A pair: a label that says whether the records were removed or moved, and the records' headers by record ID.
     """
     with open_scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as database:
         database.executemany(

@@ -53,9 +53,10 @@ def encode_jsonl_row(audit: ReportStatement, row: ReportRow) -> bytes:
 
 
 def get_row_key(row: ReportRow) -> tuple[str, str, str]:
-    """Return a key that tells apart the audit report rows that come from the same intent or the same partner copy.
+    """Return a key that distinguishes an audit report row from the other rows about the same event.
 
-    Two rows can still have the same key if partitions of one asset declare different columns.
+    The event is an intent, or the copying of a version to a partner. The key is not always unique: two rows can share a
+    key if partitions of one asset declare different columns.
     """
     return row.asset, row.decision, row.answer
 
@@ -94,9 +95,10 @@ def _format_policy_path(kind: str, digest: bytes) -> str:
 
 
 def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
-    """Map the number of each epoch in `used` to the paths of that epoch's policy files in an audit report.
+    """Return the paths of the policy files in an audit report, keyed by epoch number.
 
-    The result becomes the `epochs` field of the report's signed manifest.
+    Only the epochs whose numbers are in `used` are included. The result becomes the `epochs` field of the report's
+    signed manifest.
     """
     return {
         str(number): [_format_policy_path(*body) for body in epoch.list_taxonomy_and_policies()]

@@ -22,8 +22,9 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 @dataclass(frozen=True, slots=True)
 class HeadlineResult:
-    """The yes-or-no result, with at least one reason, for one of the three questions at the top of an audit report.
+    """The yes-or-no answer to one of the three questions at the top of an audit report, with at least one reason.
 
+    The questions are whether the policies were enforced, whether the history is complete, and whether it was witnessed.
     A "no" means only that the report does not prove a "yes".
     """
 
@@ -59,10 +60,12 @@ class Headline:
 
 
 def build_headline(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
-    """Build the three yes-or-no results (enforced, complete, witnessed) shown at the top of an audit report.
+    """Build the three yes-or-no answers that are shown at the top of an audit report.
+
+    They state whether the policies were enforced, whether the history is complete, and whether it was witnessed.
 
     Args:
-        unproved: the number of rows that no bundle proves.
+        unproved: the number of report rows that are not backed by a bundle of signed records.
     """
     wording = audit.wording
     objections: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
@@ -228,8 +231,9 @@ def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterat
 
 
 def list_witness_notes(verdict: LogVerdict) -> list[str]:
-    """Return the notes that explain why witnesses have not cosigned the newest log entries.
+    """Return an audit report's notes on why witnesses have not cosigned the newest log entries.
 
-    The notes are unverified: the operator chooses the names of outside witnesses and supplies the reasons.
+    The notes are unverified. The node's operator supplies the reasons, and also chooses the names of any witnesses that
+    are not coalition members.
     """
     return [doubt.text for doubt in verdict.doubts if not doubt.parts]

@@ -82,8 +82,8 @@ def _render_outcome(outcome: str) -> str:
 def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
     """Render an audit report's `report.html` as UTF-8 bytes.
 
-    `verdict` is the result of checking the report's log. That check must have trusted only witnesses that are coalition
-    members.
+    `verdict` is the result of checking the report's log. When computing `verdict`, the caller must trust only the
+    witnesses that are coalition members.
     """
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
     title = _escape(tally.template.title if tally.template is not None else audit.wording("page.title"))
