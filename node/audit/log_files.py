@@ -115,7 +115,10 @@ class LogManifest(msgspec.Struct, kw_only=True):
         yield range(begin, first + self.logs[origin])
 
     def compute_log_offsets(self) -> dict[str, int]:
-        """Return the position of each log's first entry, counting across all logs, by log origin."""
+        """Return the position of each log's first entry, keyed by log name.
+
+        A node can have several logs. Positions are counted across all of them, as if they were concatenated.
+        """
         return dict(zip(self.logs, accumulate(self.logs.values(), initial=0), strict=False))
 
     def get_file_path(self, origin: str, suffix: str) -> str:
@@ -131,10 +134,10 @@ class LogManifest(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class LogTimestamp:
-    """A signed time by which the first `place` entries of a node's log existed.
+    """Signed evidence that a node's log already had a certain number of entries at a certain time.
 
-    The time comes from a log checkpoint. `witness` is the key that cosigned that checkpoint, or `None` if only the node
-    vouches for the time.
+    `place` is the number of entries, and `at` is the time. The evidence comes from a log checkpoint. `witness` is the
+    key that cosigned that checkpoint, or `None` if only the node vouches for the time.
     """
 
     place: int
@@ -184,9 +187,9 @@ class CheckpointKeys:
     def read_checkpoints(
         self, folder: Path, manifest: LogManifest, origin: str
     ) -> Iterator[tuple[SignedCheckpoint | None, list[LogTimestamp]]]:
-        """Yield each checkpoint of the log `origin`, with the timestamps from its valid cosignatures.
+        """Yield each checkpoint that an audit report contains for one log, with the times of its valid cosignatures.
 
-        A checkpoint that is not signed by the log's key is yielded as `None`.
+        `origin` is the log's name. A checkpoint that is not signed by the log's key is yielded as `None`.
         """
         with (folder / manifest.get_file_path(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
@@ -212,15 +215,15 @@ class CheckpointKeys:
 def find_period_bounds(
     marks: Sequence[LogTimestamp], since: int, before: int, total: int
 ) -> tuple[LogTimestamp, int]:
-    """Find the part of the log that can contain the records of a reporting period.
+    """Find the part of a node's log that can contain the records of an audit report's period.
 
     The bounds come from the signed timestamps on log checkpoints. A witness's timestamp takes precedence over the
     node's own.
 
     Returns:
-        A pair. The first item is the timestamp after which the period begins, or a placeholder at log position 0 if
-            there is none. The second item is the end position. A record that is dated in the period, but logged at or
-            after that position, counts as late.
+        A `(start, end)` pair. `start` is a checkpoint timestamp from before the period, or a placeholder at log
+            position 0 if there is none. `end` is a log position. If a record is dated in the period but was logged at
+            or after `end`, it counts as late.
     """
     inside = min((mark.place for mark in marks if mark.at >= since - LATE_S), default=total)
     early = (mark for mark in marks if mark.at < since - LATE_S and mark.place <= inside)
@@ -271,8 +274,10 @@ def compute_merkle_roots(
 ) -> dict[int, bytes]:
     """Compute the Merkle root that a log had at each of the given sizes, using the data in an audit report.
 
-    A report may replace a range of record IDs with the root of a Merkle subtree. For a size that falls inside such a
-    range, or beyond the end of the log, the result is empty.
+    A root can't be computed in two cases, and is then returned as empty bytes:
+
+    - The size is beyond the end of the log.
+    - The size falls inside a range of entries for which the report has only a Merkle subtree root, not the record IDs.
     """
     tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in manifest.subtrees.get(origin, ())}

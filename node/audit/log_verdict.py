@@ -53,9 +53,10 @@ class WitnessSummary(msgspec.Struct, frozen=True):
 
 
 class LateRecord(msgspec.Struct, frozen=True):
-    """A record that is dated `at`, but that the log still did not contain at the later time `absent`.
+    """A record that entered a node's log long after the record's own timestamp.
 
-    `own` is true if the reporting node signed the record.
+    `at` is the record's timestamp, and `absent` is a later time at which the log still lacked the record. `own` is true
+    if the audited node signed the record itself.
     """
 
     record: str
@@ -87,21 +88,21 @@ class WitnessConfirmation(msgspec.Struct, kw_only=True):
 class LogVerdict(msgspec.Struct, kw_only=True):
     """The result of checking an audit report's log for missing or modified records.
 
-    The result feeds the report's headline, which answers three questions: whether rules were enforced, whether the
-    history is complete, and whether witnesses confirm it.
+    The report's headline is built from this result. The headline answers three questions: whether rules were enforced,
+    whether the history is complete, and whether witnesses confirm the history.
 
     Attributes:
-        words: the fixed phrases of the report's format.
+        words: the fixed phrases that the report's format uses for its text.
         coverage: the problems found in the report's files, followed by the problems that the node itself reports.
-        doubts: reasons, besides those problems, why enforcement is not proved. A doubt's `parts` lists the headline
-            questions that it affects, and is empty for a doubt about witnesses.
+        doubts: caveats, which are further reasons why enforcement is not proved. Each caveat lists the headline
+            questions that it affects. That list is empty for a caveat about witnesses.
         gaps: reasons why the report's rows may be wrong even though the log is complete.
         remarks: notes that do not affect the headline.
         records: the records behind the report's timeline, including those outside the reporting period, in log order.
         shows: what the report proves to be complete if no problems were found: its `rows`, its `records`, or only its
             record `ids`.
         unwitnessed: the number of records after the newest cosignature by a trusted witness.
-        two_histories: the logs that the report proves to have two conflicting histories. They can belong to any member.
+        two_histories: the logs, of any member, for which the report proves that two conflicting histories exist.
     """
 
     words: Wording
@@ -127,16 +128,18 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         self.doubts.append(HeadlineCaveat(text, parts))
 
     def iter_observations(self, claim: str) -> Iterator[StoredRecord]:
-        """Iterate over the timeline's `observation` records (signed statements of fact) of one type.
+        """Iterate over the records in an audit report's timeline that state one type of fact, such as a pruning.
 
-        `claim` is the type, such as `pruned`. Records are included regardless of who signed them.
+        These records have the kind `observation`. `claim` is the type of fact to select, such as `pruned`. Records are
+        included regardless of who signed them.
         """
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
     def list_all_doubts(self) -> list[HeadlineCaveat]:
-        """Return all caveats about the audit report.
+        """Return all caveats about what an audit report proves.
 
-        These include caveats about records that the node logged late, and the node's notes that its store was restored.
+        In addition to the caveats from checking the log, the result has caveats for two situations: the node logged its
+        own records late, or the node noted that its store was restored.
         """
         late = self.words("doubt.own_late", count=self.own_late_count)
         # The store records every time it is copied. Skip those notes if there is better evidence: a signed restore

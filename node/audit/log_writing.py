@@ -55,8 +55,8 @@ class LogWriter:
     If the report continues an earlier report, the scan covers only the reporting period.
 
     Attributes:
-        pruned: the time before which records were pruned. If the store has no log, the time comes from an unsigned
-            note.
+        pruned: the cutoff time before which old records were deleted from the store. If the store has no log, this time
+            is not backed by a signed record.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class LogWriter:
         check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range)
 
     def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
-        """Write the report's `log` folder, and add a manifest of its files to the report's statement."""
+        """Write an audit report's `log` folder, and add a manifest of its files to the report's `statement.json`."""
         scan, marks, checkpoint_positions = self.scan, list[LogTimestamp](), set[int]()
         witnesses = sorted({key for rows in scan.cosignatures.values() for key, _ in rows})
         self._audit.log = manifest = LogManifest(
@@ -197,9 +197,9 @@ class LogWriter:
         return min(*firsts, size), max(ends)
 
     def _iter_earlier_checkpoints(self, keys: CheckpointKeys) -> Iterator[SignedCheckpoint]:
-        """Yield up to two checkpoints of each log from the earlier audit report that this report continues.
+        """Yield checkpoints to carry over from an earlier audit report into the report that continues it.
 
-        The witnesses' cosignatures are removed. The two checkpoints are:
+        Up to two checkpoints are yielded for each log, without their witnesses' cosignatures:
 
         - The first checkpoint that covers the latest rule change (an epoch or an owner's policy).
         - The log's newest checkpoint.
@@ -223,10 +223,12 @@ class LogWriter:
     def _iter_subtree_roots(
         self, scan: PeriodScan, manifest: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
-        """Yield the Merkle roots that stand in for record IDs in an audit report generated with `--after`.
+        """Yield the Merkle roots that replace ranges of record IDs, to shorten an audit report made with `--after`.
 
-        Each root covers a range of log entries. An entry is never covered if the report includes its record header, or
-        if the report's timeline uses it.
+        A log entry keeps its own ID in either of these cases:
+
+        - The report includes the entry's record header.
+        - The report's timeline of events uses the entry.
         """
         first, size, header_range = (
             manifest.compute_log_offsets()[origin],
@@ -318,9 +320,9 @@ class LogWriter:
 
 
 def _is_free_of_personal_names(record: StoredRecord, certificates: set[bytes]) -> bool:
-    """Check whether a record is free of people's names, including the records that it depends on or is about.
+    """Check that neither a record nor the records that it refers to contain people's names.
 
-    Call this only for the kinds of record that every node appends to its log, which have the `logged` trait.
+    Call this only for record kinds that have the `logged` trait, meaning that every node appends them to its log.
     """
     if record.header.kind == "misbehaviour":
         return bool(record.body.rule == TWO_HISTORIES)

@@ -43,8 +43,8 @@ def check_for_missing_rows(
     `pruned`, the pruning cutoff time, are skipped.
 
     Returns:
-        A count of the opposite problem: the organization's own intents in the reporting period that have rows but no
-            log entry.
+        The number of intents with the reverse problem: the report has rows for the intent, but the log has no entry for
+            it. Only the organization's own intents in the reporting period are counted.
     """
     bodies = read_base64_lines(folder / OBSERVATIONS_FILE)
     with open_scratch_database(_TABLES) as database:
@@ -70,9 +70,10 @@ def check_for_missing_rows(
 
 
 def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
-    """Yield the IDs of the records that a report row accounts for.
+    """Yield the IDs of the records that an audit report row represents, so that they don't count as omitted.
 
-    Only an intent's row can account for that intent's decision, approvals, declines, and versions.
+    Every row represents its main record. An intent's row also represents the decision, approval, decline, or versions
+    that the row lists. Other kinds of row can't represent those records.
     """
     yield row.record
     if row.asked_at:

@@ -176,10 +176,10 @@ class GovernanceHistory:
         )
 
     def find_key_removal_epoch(self, record: StoredRecord) -> int | None:
-        """Return the number of the epoch that removed the organization key on which a record's signature relies.
+        """Return the number of the epoch that removed the organization key behind a record's signature.
 
-        That key is the one that issued the signer's credential, directly or through delegations. Return `None` if the
-        key has not been removed.
+        A record is signed under a credential, which an organization key issued either directly or through delegations.
+        Return `None` if no epoch has removed that organization key from the coalition.
         """
         root = record
         for _ in range(CHAIN_MAX + 1):

@@ -17,11 +17,13 @@ def filter_control_records(records: Iterable[StoredRecord], history: GovernanceH
 
 
 class PruningTracker:
-    """A tracker that checks whether pruning explains the records that are missing from a node's log.
+    """A tracker that checks whether pruning (deleting old records) explains the records missing from a node's log.
 
-    Each time a node prunes, it signs a record that states how many records it removed. That record also counts the
-    earlier control records, which report events such as a change to audit mode. Without this second count, someone
-    could delete a control record and pass it off as pruned.
+    Each time a node prunes, it signs a pruning record that contains two counts:
+
+    - The number of records that were removed.
+    - The number of control records so far. A control record reports an event such as a change to audit mode. Without
+      this count, someone could delete a control record and pass it off as pruned.
 
     Attributes:
         before: the latest cutoff time of any pruning.
@@ -48,10 +50,10 @@ class PruningTracker:
     def count_missing_record(
         self, position: int, record: bytes, coverage: StoreCoverage, *, report_after_prunings: bool = True
     ) -> bool:
-        """Return whether pruning explains a record that is missing from the log.
+        """Return whether a signed pruning (a deletion of old records) explains a record missing from the log.
 
-        Each pruning states how many records it removed, and every record that it explains uses up one of that number.
-        Call this for the missing records in log order.
+        Each pruning states how many records it removed, and can explain at most that many missing records. This method
+        keeps count, so call it for the missing records in log order.
 
         Args:
             report_after_prunings: whether to report a problem if the missing record was logged after the last pruning.

@@ -71,7 +71,7 @@ def _describe_cause(wording: Wording, cause: Cause, by_rule: Mapping[str, str]) 
 
 
 def _describe_subject(wording: Wording, parameters: Parameters) -> str:
-    """Describe the asset version and the check that a cause refers to."""
+    """Describe what a cause is about, for an audit report: the asset version and the name of the check, if any."""
     escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
     slot = escaped.get("asset", "") + (f"@{escaped['partition']}" if escaped.get("partition") else "")
     generation = (

@@ -47,7 +47,10 @@ class ReportContext:
     node: AuditClient
 
     def build_statement_fields(self) -> dict[str, Any]:
-        """Return the fields common to every report's signed statement: `member`, `coalition`, and `made`."""
+        """Return the fields that every report's signed `statement.json` contains.
+
+        They are `member`, `coalition`, and `made` (the report's creation time).
+        """
         name = next(reversed(self.history.epochs.values())).coalition_name
         return {"member": self.history.member, "coalition": name, "made": self.history.now}
 
@@ -56,9 +59,13 @@ class ReportContext:
     ) -> None:
         """Find the gaps in an audit report, and add them to `coverage`, the node's assessment of completeness.
 
-        The gaps are activity that the report doesn't cover, and intents that other members voted on but that this
-        node's store lacks. To find those intents, the method requests the members' votes, except votes from before
-        `pruned`, the pruning cutoff time. Call this before fetching any records.
+        There are two kinds of gap:
+
+        - Kinds of activity that the report doesn't cover.
+        - Intents that other members voted on but that are missing from this node's store.
+
+        To find the missing intents, the method requests the other members' votes. It skips votes from before `pruned`,
+        the cutoff time for deleting old records. Call this method before fetching any records from other members.
         """
         own = self.history.member
         epochs = list(self.history.epochs.values())
@@ -147,10 +154,10 @@ def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
 
 
 def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointResponse:
-    """Request a cosigned log checkpoint, and retry until the cosignatures are dated after the reporting period.
+    """Request a cosigned log checkpoint, and retry until the cosignatures are dated after an audit report's period.
 
-    An earlier cosignature can't confirm the entire period, which ends at the time `before`. The function retries at
-    most twice. It does not wait for a witness whose clock is more than `LAG_MAX_S` seconds behind.
+    The period ends at the time `before`, and a cosignature from before that time can't confirm the entire period. The
+    function retries at most twice. It does not wait for a witness whose clock is more than `LAG_MAX_S` seconds behind.
     """
     if now() == before - 1 and signing.home.socket.exists():
         # A running node can still add records dated in the period's last second.

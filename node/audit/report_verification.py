@@ -199,7 +199,8 @@ def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
 class _RowChecker:
     """A checker that compares an audit report's rows with the signed records in their bundles.
 
-    Only the bundle files that share one bundle number are in memory at a time.
+    A report's bundles are numbered, and one bundle can span several files. The checker keeps only one bundle's files in
+    memory at a time.
     """
 
     def __init__(
@@ -221,9 +222,9 @@ class _RowChecker:
         self.result.notes |= dict.fromkeys([rows_v1.LEGACY_FORMAT_NOTE] if audit.v == 1 else [])
 
     def verify_rows(self, rows: list[ReportRow]) -> None:
-        """Verify one record's rows in an audit report by deriving them again from their bundle.
+        """Verify the audit report rows about one record, by deriving them again from the bundle that they cite.
 
-        Rows that have no bundle must be marked as unverified.
+        A row that cites no bundle is accepted only if the report marks it as unverified.
         """
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
@@ -260,7 +261,10 @@ class _RowChecker:
                 self.result.left_out.append(f"{record[:16]}, {row.at}: {describe_row(row, audit.v)}")
 
     def require_no_other_files(self) -> None:
-        """Raise an error if the statement lists a file that no check covered, such as a second HTML page."""
+        """Raise an error if an audit report contains a file that verification didn't check.
+
+        An example is a second HTML page. Only the files listed in the report's `statement.json` are considered.
+        """
         audit, manifest = self.result.audit, self.result.audit.log or LogManifest()
         for path in sorted(self._files):
             is_unread = path not in self.derived_files

@@ -67,10 +67,11 @@ def set_column_fields(
 def _set_withheld_columns(
     row: ReportRow, versions: Sequence[MaterializationRecord], wording: Wording
 ) -> Iterator[str]:
-    """Update a report row's `columns_withheld`, and yield sentences that describe the withheld columns.
+    """Update an audit report row's `columns_withheld`, and yield sentences that describe the withheld columns.
 
-    The field initially lists the columns that the permit withholds. That list is replaced only if every version written
-    under the permit records which columns were actually withheld.
+    The field initially lists the columns that the permit withholds. A materialization record can be more precise, by
+    stating which columns were actually withheld. If the records of all versions written under the permit do so, their
+    columns replace the initial list.
     """
     permit_columns = row.columns_withheld
     counts = [summarize_enforcement(version, [])[1].get("columns_unnamed") for version in versions]

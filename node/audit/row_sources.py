@@ -72,8 +72,8 @@ def collect_intent_records(
     Decisions and materialization records are included only if the intent's own organization signed them. Each member's
     newest vote is included if it is newer than every decision.
 
-    `find_adverse` looks up the records that count against a given record, such as revocations. It must return no other
-    records.
+    `find_adverse` is a callback that returns the records that revoke, invalidate, or otherwise count against a given
+    record. The callback must not return any other records.
     """
     member, needed, votes, decision_times = (
         intent.header.member,
@@ -112,9 +112,10 @@ def is_approval_or_decline(observation: StoredRecord) -> bool:
 
 
 def _matches_vote_request(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
-    """Check whether a vote responds to a vote request from the organization that sent the intent.
+    """Check whether a vote was actually requested by the organization that sent the intent.
 
-    Without this check, any member could make a decided intent appear to be undecided.
+    A vote that is newer than an intent's decision appears in an audit report as an undecided request. Without this
+    check, any member could cause that by casting a vote that nobody requested.
     """
     vote_request = find(vote.body.ask)
     if vote_request is None or not isinstance(vote_request.body, VoteRequest):
@@ -140,11 +141,12 @@ def collect_copy_records(
     find_adverse: RelatedRecordLookup,
     find: RecordFinder,
 ) -> RowSource:
-    """Collect the records needed for the audit report row of a copy event, such as a release or a deletion.
+    """Collect the records needed for an audit report row about a version's release, deletion, or similar event.
 
-    `observation` is the signed record of the event, and its type must be listed in `COPY_EVENT_OUTCOMES`. The result
-    includes the approvals that this record refers to. It also includes the asset version `version` if the event
-    concerns that version or its asset.
+    `observation` is the signed record of the event. The event's type must be listed in `COPY_EVENT_OUTCOMES`.
+
+    The result includes the approvals that the event's record refers to. It also includes the materialization record
+    `version`, provided that the event concerns that version or its asset.
     """
     related: list[StoredRecord] = []
     if version is not None and _is_committed_version(version):
@@ -261,7 +263,8 @@ def _find_version_at_approval(
 ) -> StoredRecord | None:
     """Return the version of an asset that was the latest when someone approved sending copies to partners.
 
-    If the record of that version is not available, return the oldest available version.
+    The search goes backward from the newest version. If it reaches a version whose record is unavailable, return the
+    oldest version found so far.
     """
     version = find(newest)
     if version is None or not _is_committed_version(version):

@@ -65,7 +65,11 @@ class ReportWriter:
     def write_rows(
         self, candidates: Iterable[StoredRecord], progress: OnProgress, *, with_bundles: bool
     ) -> None:
-        """Write the rows for the intents and copy events in `candidates`, with their bundles and policy files."""
+        """Write an audit report's rows, together with the bundles and policy files that support them.
+
+        `candidates` contains the records to consider for rows: intents, and events such as the release or deletion of a
+        version.
+        """
         query, store = self.audit.question, self.store
         total = store.count("intent", query.since, query.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:
@@ -153,10 +157,10 @@ class ReportWriter:
         proved: set[bytes] | None,
         findings: AdverseRecordFinder,
     ) -> list[ReportRow]:
-        """Derive audit report rows a second time, so that they reflect records fetched in the meantime.
+        """Derive audit report rows again, to reflect any records fetched from other members since the first time.
 
-        `proved` contains the IDs of the records that an outside verifier will have. Unless it is `None`, only those
-        records are used.
+        `proved` contains the IDs of the records that an outside verifier will have, and the rows are derived from only
+        those records. If `proved` is `None`, all stored records are used.
         """
         assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
 
@@ -187,10 +191,10 @@ class ReportWriter:
 
 
 def _list_bundle_targets(row_source: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
-    """Return the IDs of the records to export in a bundle so that it proves the given audit report rows.
+    """Return the IDs of the records to export in a bundle, so that the bundle proves the given audit report rows.
 
-    A bundle also includes everything that these records depend on. A decided intent is therefore not listed, because
-    its decision depends on it.
+    Exporting a record automatically includes everything that the record depends on. A decision depends on its intent,
+    so the ID of a decided intent is left out of the result.
     """
     chosen, root = {escape_asset_name(row.asset) for row in rows}, row_source.root
     related = [r for r in row_source.related if r.header.kind != "actuation" or r.body.asset in chosen]

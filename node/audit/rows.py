@@ -180,7 +180,7 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
 def is_first_fetch(row: ReportRow, wording: Wording) -> bool:
     """Check whether an audit report row stands for a partner's first download of a shared version.
 
-    No dedicated field records this fact, so the function looks for a fixed phrase in the row's `own_word` column.
+    No dedicated field records this fact, so the function looks for a fixed phrase in the row's text column `own_word`.
     """
     return wording("own.fetched_marker") in row.own_word
 
@@ -233,8 +233,8 @@ def _describe_action(row: ReportRow, wording: Wording) -> str:
 def _describe_outcome(row: ReportRow, wording: Wording) -> str:
     """Return a sentence that describes the outcome in an intent's audit report row.
 
-    If the outcome is `defer` but the row has no votes, the sentence reports that there are no votes. The node can't
-    tell what happened to such an intent, because restoring a backup may have lost the decision.
+    If the outcome is `defer` but the row has no votes, the sentence says only that there are no votes. It doesn't call
+    the intent deferred, because there may have been a decision that was lost when the node was restored from a backup.
     """
     if row.outcome == "defer" and not row.votes:
         return wording("row.no_votes")

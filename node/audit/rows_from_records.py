@@ -4,8 +4,10 @@ A row includes the outcome, approvers, reviewers, withheld columns, versions, an
 store, and an outside verifier derives the same rows from the report's bundles.
 
 Rows come from a `RowSource`, which contains one main record and the records about it. The main record is an intent, or
-an event such as a copy to a partner or the approval of a result. A bundle is exported for these records and for any
-that count against them, such as revocations. Every other record that a row needs is in the bundle as a dependency.
+an event such as copying a version to a partner or approving a version's release.
+
+The report's bundles contain the records in each `RowSource`, and any records that count against them, such as
+revocations. Bundles also contain the dependencies of all these records, which covers everything else that a row needs.
 """
 
 from __future__ import annotations
@@ -99,9 +101,9 @@ class RowSource:
         return [row]
 
     def list_approvals(self) -> list[StoredRecord]:
-        """Return the approvals that are cited by the record of a copy to a partner.
+        """Return the approvals under which a version was copied to a partner, as cited in the record of that copy.
 
-        These approvals apply to an individual version, rather than to the whole asset.
+        These approvals apply to the individual version, rather than to the whole asset.
         """
         return [record for record in self.related if record.header.kind == "observation"]
 
@@ -176,9 +178,9 @@ def _collect_classes(
     state: GovernanceState | None,
     columns: Sequence[str],
 ) -> set[str]:
-    """Return the classes of an asset and its columns, combining two sources.
+    """Return all classes of an asset and its columns, for an audit report row.
 
-    One source is the epoch's policies. The other is `state`, which contains the classes stated in a signed record.
+    The result combines the classes that an epoch's policies assign with those that a signed record lists (`state`).
     """
     classes = history.find_asset_classes(epoch, asset, columns)
     if state is not None:
@@ -365,7 +367,8 @@ class IntentRowBuilder:
     def _was_approval_revoked(self, approval: StoredRecord, decision: StoredRecord) -> bool:
         """Check whether the members that voted on `decision` knew that an approval had been revoked.
 
-        The check is needed because the request for their votes may still have cited the revoked approval as evidence.
+        The votes themselves must be checked, because the vote request may have cited the approval even after it was
+        revoked.
         """
         known = {record_id for vote in self._get_votes(decision) for record_id in vote.body.adverse}
         return any(
@@ -398,8 +401,7 @@ class IntentRowBuilder:
     def get_undecided_outcome(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
         """Return the outcome for an audit report row whose intent has no decision.
 
-        If an approver has declined, the outcome is `declined`, but only while the votes are still waiting for an
-        approval.
+        The outcome is `declined` only if an approver has declined and the intent still needs an approval.
         """
         if is_withdrawn:
             return "withdrawn"
@@ -412,9 +414,9 @@ class IntentRowBuilder:
     def _build_approver_response_row(
         self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
     ) -> ReportRow:
-        """Build the audit report row for an approval or a decline.
+        """Build the audit report row for an approver's approval or decline of an intent.
 
-        The classes and the epoch are copied from the row that comes next in time for the same asset.
+        The new row takes its classes and its epoch from the same asset's next row in time order.
         """
         at, who, is_approval = (
             format_utc_timestamp(response.header.at),
@@ -494,9 +496,9 @@ class IntentRowBuilder:
     def _add_findings(
         self, row: ReportRow, group: PartitionGroup, extra_records: Iterable[StoredRecord | None], at: int
     ) -> None:
-        """Add to `row` any problems, such as revocations, with the records that the row relies on.
+        """Add to an audit report row any problems, such as revocations, that affect the records behind the row.
 
-        Those records are the intent, its credential, its ticket, its inputs, and `extra_records`.
+        The records checked are the intent, the intent's credential, ticket, and inputs, and any `extra_records`.
         """
         history, intent = self.history, self.intent
         own = map(history.find, (intent.body.credential, *intent.header.subject))
@@ -617,10 +619,10 @@ class IntentRowBuilder:
         ]
 
     def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
-        """Add the committed asset versions to an audit report row, and return them.
+        """Add the asset versions that a step committed to an audit report row, and return those versions.
 
-        `results` contains materialization records. Those that don't commit a version, such as rollbacks, are listed in
-        `row.taken_back` instead.
+        `results` contains the step's materialization records. Some of these records, such as rollbacks, don't commit a
+        version. They are listed separately, in `row.taken_back`.
         """
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)

@@ -1,8 +1,13 @@
 """Creates a report's output folder (`--out`), signs its file digests, and detects changed or missing files.
 
-The folder contains the report's files, a `statement.json` that lists their digests, and a bundle that proves who signed
-that list. The signature is a record of the kind `observation`, which is not saved in any store. The record's `shown`
-field is the digest of `statement.json`.
+The folder contains three things:
+
+- The report's files.
+- A `statement.json` file that lists their digests.
+- A bundle that proves who signed `statement.json`.
+
+The signature is a signed record that has the digest of `statement.json` in its `shown` field. This record has the kind
+`observation` (a signed statement of fact), and is not saved in any node's store.
 
 Spec: docs/spec/report.md section 2.
 """

@@ -50,9 +50,10 @@ class ReportStatement(FolderStatement, kw_only=True):
 
     @property
     def has_frozen_wording(self) -> bool:
-        """Whether a verifier can reproduce all of the report's text.
+        """Whether the report's format version has fixed wording, so that a verifier can reproduce all of the text.
 
-        Earlier releases changed their wording without changing the format version.
+        This is false for early formats, because Comity releases changed their wording without changing the format
+        version.
         """
         return self.v >= FIRST_FROZEN_FORMAT
 
@@ -66,10 +67,11 @@ class ReportStatement(FolderStatement, kw_only=True):
         return has_headers and not self.question.list_filters()
 
     def includes_observation_body(self, header: HeaderSummary) -> bool:
-        """Check whether an audit report must include a record's full body, given the record's header.
+        """Check whether an audit report must include a record's full body, and not just the record's header.
 
-        This applies only to `observation` records, which are signed statements such as approvals. A verifier can't tell
-        from the header alone whether such a record needs a row, so the body goes in the `log/observations` file.
+        A body is needed only for records of the kind `observation`, which are signed statements such as approvals. For
+        those records, the header alone doesn't tell a verifier whether the report should have a row. Their bodies go in
+        the report's `log/observations` file.
         """
         if (header.kind, header.member) != ("observation", self.member):
             return False

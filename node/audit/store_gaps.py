@@ -80,11 +80,13 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
 def check_own_record_gaps(
     coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range
 ) -> None:
-    """Detect missing records from gaps in the sequence numbers of the node's own records.
+    """Detect records missing from a node's store, by finding gaps in the sequence numbers that the node signed.
 
-    Only the sequence numbers in the range `numbers` are checked, and each gap is added to `coverage` as a problem. A
-    gap is ignored if it ends before `since`, the start of the reporting period. It is also ignored if it begins before
-    `pruned`, the pruning cutoff time.
+    Only the sequence numbers in the range `numbers` are checked. Each gap is added as a problem to `coverage`, an audit
+    report's assessment of completeness. A gap is ignored in either of these cases:
+
+    - It ends before `since`, the start of the reporting period.
+    - It begins before `pruned`, the cutoff time for deleting old records.
     """
     for count, before, after in store.iter_log_gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))

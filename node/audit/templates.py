@@ -16,12 +16,14 @@ from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One requirement of a law or a review, in an audit report template.
 
+    The report's HTML page shows each requirement together with counts of the relevant report rows.
+
     Attributes:
         at: where the requirement appears in the source document.
         answer: what the records show about the requirement.
-        cannot: what the records cannot show about it.
-        by: the row fields that the HTML page groups its counts by. If they include `classes_left`, rows in which that
-            field is empty are skipped.
+        cannot: what the records cannot show about the requirement.
+        by: the row fields to group the counts by. When grouping by `classes_left` (the exported classes), rows that
+            have no exported classes are skipped.
         outcomes: the outcomes of the rows to count.
     """
 

@@ -70,9 +70,10 @@ class Timeline(msgspec.Struct, frozen=True):
 
 
 class ArrivalWindow(msgspec.Struct, frozen=True):
-    """The signed times between which a record entered the node's log.
+    """The time window in which a record entered the node's log, according to signed timestamps.
 
-    The log still lacked the record at `lacked`, and contained it at `held`. Either time is 0 if unknown.
+    `lacked` is a time at which the log didn't contain the record yet. `held` is a time at which it did. Either time is
+    0 if unknown.
     """
 
     lacked: int = 0
@@ -93,12 +94,12 @@ def build_timeline(
     before: int,
     arrivals: Mapping[str, ArrivalWindow],
 ) -> Timeline:
-    """Build an audit report's timeline of rule, membership, audit mode, and log events for a period.
+    """Build an audit report's timeline for a period: changes to rules, members, audit mode, and the node's log.
 
     Args:
         records: all records that pass `belongs_in_timeline`, including those outside the period, in log order.
-        history: the lookup for past epochs and records. It must be able to find whatever `records` revoke or suspend.
-            It must also find the credential or certificate under which each of these records was signed.
+        history: the lookup for past epochs and records. For each item in `records`, it must be able to find the
+            credential or certificate under which the item was signed, and any record that the item revokes or suspends.
         arrivals: when each record entered the node's log, by hex record ID.
     """
     controls, wording = [record for record in records if is_control_record(record, history)], history.wording
@@ -274,9 +275,10 @@ def _iter_audit_mode_intervals(
     before: int,
     wording: Wording,
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
-    """Yield each interval during which audit mode was on, as its first second, last second, and a caveat.
+    """Yield each interval during which audit mode was on, as `(first second, last second, caveat)`.
 
-    If the clock went backward, an interval extends from its earliest possible start to its latest possible end.
+    The caveat is a warning for the audit report that rules were not enforced during the interval. If the node's clock
+    went backward, the interval is widened to its earliest possible start and its latest possible end.
     """
     times = [
         max(control.header.at, get_int_parameter(control.body.parameters, "latest")) for control in controls

@@ -21,9 +21,10 @@ def _escape(character: str) -> str:
 
 
 def escape_invisible_characters(text: str) -> str:
-    """Escape invisible characters in text for the HTML report.
+    """Escape invisible characters in text for an audit report's HTML page.
 
-    Unlike `escape_invisible`, this leaves unassigned characters unchanged, because a browser draws a box for them.
+    Unassigned Unicode code points are left unchanged, because a browser draws a visible box for them. This differs from
+    `escape_invisible`, which escapes them too.
     """
     return _INVISIBLE_CHARACTERS.sub(lambda match: _escape(match[0]), unescape_asset_names(text))
 

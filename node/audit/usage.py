@@ -75,9 +75,9 @@ class UsageLine(msgspec.Struct, kw_only=True):
 
 
 class Dispute(msgspec.Struct):
-    """A line of a usage report that the payer's own records contradict.
+    """A line of a partner's usage report that is contradicted by the records of the organization being billed.
 
-    `records` maps the ID of each disputed materialization record to the reason.
+    `records` maps the ID of each disputed materialization record to the reason for disputing it.
     """
 
     member: str
@@ -155,8 +155,9 @@ def find_usage_disputes(
     """Compare a partner's usage report with the records of the organization that is being billed.
 
     Returns:
-        A pair: the report lines that those records contradict, and a count of unconfirmed versions. A version is
-            unconfirmed if the billed organization has its intent but not its materialization record.
+        A pair. The first item lists the report lines that contradict the billed organization's records. The second is
+            the number of unconfirmed versions, for which the billed organization has the intent but not the
+            materialization record.
     """
     own = {line.get_key(): line for line in compute_usage_lines(store, history, usage.since, usage.before)}
     reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
@@ -225,7 +226,11 @@ def _iter_disputed_versions(
 
 
 def _count_requested_versions(intent: StoredRecord, key: tuple[str, str, str]) -> int:
-    """Return the number of versions that an intent requests for the member, credential, and asset in `key`."""
+    """Return how many versions of one asset an intent asks to write, for checking a line of a usage report.
+
+    `key` identifies the line as `(member, credential, asset)`. The result is 0 if the intent has a different member or
+    credential.
+    """
     if (intent.header.member, intent.body.credential.hex()) != key[:2]:
         return 0
     return sum(

@@ -108,8 +108,8 @@ def _get_trusted_witness_name(
 ) -> str:
     """Return the name of the trusted witness that signed a log timestamp.
 
-    Return an empty string if the timestamp isn't independent evidence, because the audited node's operator could have
-    produced it without anyone's help.
+    Return an empty string if the audited node's operator could have produced the timestamp without anyone's help. Such
+    a timestamp isn't independent evidence.
     """
     if mark.witness is None:
         return ""
@@ -138,10 +138,11 @@ def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement)
 def _compute_confirmed_times(
     marks_by_witness: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
 ) -> dict[str, int]:
-    """Return, for each witness, the time up to which it has cosigned every record in the log.
+    """Return, for each witness, the time up to which that witness has cosigned every record in a node's log.
 
-    Normally, this is the time of the witness's last cosignature. However, a record that the cosignature doesn't cover
-    may be dated earlier. In that case, the result is one second before the oldest such record.
+    Normally, this is the time of the witness's last cosignature. However, a record can enter the log after that
+    cosignature and still have an earlier timestamp. In that case, the result is one second before the oldest such
+    timestamp.
     """
     last = {
         name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(marks_by_witness.items())

@@ -15,7 +15,10 @@ _ReadFrozen: TypeAlias = Callable[[str], dict[str, Any]]
 
 
 def read_legacy_phrases(version: int, read_frozen: _ReadFrozen) -> dict[str, Any]:
-    """Return the phrases of a legacy report format by section. All legacy formats share the file of format 6."""
+    """Return the fixed phrases that an older audit report format uses for its text, grouped by section.
+
+    Formats 1 to 6 all read their phrases from the same file, `phrases_6.toml`.
+    """
     sections = read_frozen("phrases_6.toml")
     if version < LAST_LEGACY_FORMAT:
         for code in _CAUSES_ADDED_IN_6:
@@ -24,9 +27,10 @@ def read_legacy_phrases(version: int, read_frozen: _ReadFrozen) -> dict[str, Any
 
 
 def read_legacy_templates(version: int, read_frozen: _ReadFrozen) -> dict[str, Any]:
-    """Return the compliance templates of a legacy audit report format, by template name.
+    """Return the compliance templates of an older audit report format, by template name.
 
-    The templates of format 5 are the base. For format 6, a second file replaces some of their entries and adds others.
+    The templates are read from `templates_5.toml`. For format 6 only, `templates_6.toml` then replaces some of their
+    entries and adds others.
     """
     templates = read_frozen("templates_5.toml")
     if version == LAST_LEGACY_FORMAT:

@@ -1,8 +1,8 @@
 """Derives the rows of format 1 audit reports, which Comity 0.2.0 wrote and later releases only verify.
 
-Format 1 has one row for each asset in an intent. The row shows only the last permit, along with the versions written
-under all of the permits. A dishonest node could choose this format to hide a row. Verification therefore also lists the
-rows that the current format derives from the same records.
+Format 1 has one row for each asset in an intent. If the intent received several permits, the row shows only the last
+permit, but lists the versions written under all of them. A dishonest node could therefore choose this format to hide a
+decision. To expose that, verification also lists the rows that the current format derives from the same records.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ def derive_v1_rows(
 
 
 def is_omitted_from_v1(row: ReportRow, v1_rows: Sequence[ReportRow]) -> bool:
-    """Check whether an asset's rows in a format 1 report omit or contradict `row`, a row in the current format."""
+    """Check whether an audit report in the old format 1 omits or contradicts a row that the current format has.
+
+    `row` is the row in the current format. `v1_rows` are the format 1 report's rows for the same asset.
+    """
     if row.answer:
         return not any(
             {*row.approved_by} <= {*old.approved_by} and {*row.declined_by} <= {*old.declined_by}

@@ -484,14 +484,18 @@ def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, i
 def _prepare_counterpart_revocations(
     signing: SigningContext, credential: str, reason: str, at: SigningOptions, *, should_sign: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """Find the counterparts of a credential that is being revoked, and optionally sign revocations for them too.
+    """When revoking a credential, find the holder's related credentials, and optionally sign revocations for them.
 
-    A counterpart is a record for the same holder and key in another coalition. If `should_sign` is true, the
-    credential's renewals are included as well, and a revocation is signed for each record found. If the user passed
-    `--coalition`, the records in other coalitions are listed but not revoked.
+    There are two kinds of related credential:
+
+    - Counterparts, which have the same holder and key in another coalition.
+    - Renewals of the credential. These are looked up only if `should_sign` is true.
+
+    If `should_sign` is true, a revocation is signed for each credential found. However, if the user passed
+    `--coalition`, counterparts are only listed and not revoked.
 
     Returns:
-        A summary of each record found, and the signed revocations.
+        A pair: a summary of each credential found, and the signed revocations.
     """
     from comity.node.signing.counterparts import find_counterpart_records, find_linked_renewals
     from comity.node.signing.credentials import sign_record_revocation

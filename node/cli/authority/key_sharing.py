@@ -121,10 +121,13 @@ def import_key(
 def _select_key_coalition_ids(
     signing: SigningContext, coalition_name: str, purpose: str, *, is_new: bool
 ) -> list[bytes]:
-    """Return the ID of the coalition that a shared pseudonym key is for, then the IDs of the coalitions it replaced.
+    """Return the IDs of the coalitions that a shared pseudonym key applies to.
 
-    If the user didn't specify a coalition, the one that has partners is selected. The list is empty if the node has no
-    coalition. It is also empty if the key dates from an earlier Comity release and applies to all coalitions.
+    The first ID is that of the coalition that the user specified or, by default, of the coalition that has partners.
+    The remaining IDs are those of the earlier coalitions that it replaced.
+
+    The list is empty if the node has no coalition. It is also empty if the key dates from an earlier Comity release and
+    applies to all coalitions.
 
     Raises:
         `RequestRefusedError`: if several coalitions match, or if the node has no coalition with the given name.
@@ -154,9 +157,10 @@ def _select_key_coalition_ids(
 def _store_shared_key(
     signing: SigningContext, purpose: str, coalitions: list[bytes], key: bytes
 ) -> list[str]:
-    """Save a shared pseudonym key for the first of `coalitions`, and return any warnings.
+    """Save a shared pseudonym key for a coalition, and return any warnings.
 
-    The key isn't saved again if it already applies to that coalition.
+    `coalitions` starts with that coalition's ID, followed by the IDs of the earlier coalitions that it replaced.
+    Nothing is saved if the coalition already uses this key.
     """
     from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file

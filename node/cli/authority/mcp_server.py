@@ -1,7 +1,8 @@
 """The Model Context Protocol server behind `comity mcp`.
 
-The server lists the tools, selects credentials, and signs and forwards each call. It has the agent's key and a token
-that is valid only for these calls. The node checks, counts, and responds to each call.
+The server lists the tools that an agent can call. For each tool call, it selects the agent's credentials, signs the
+call with the agent's key, and forwards the call to the node. The server's API token is valid only for tool calls. The
+node checks each call, counts it toward the agent's limits, and responds.
 """
 
 from __future__ import annotations

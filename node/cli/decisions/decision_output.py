@@ -42,8 +42,8 @@ def print_decision_details(
 ) -> None:
     """Print a decision with its votes, listing each cause once along with the members that reported it.
 
-    If `full` is false, obligations are listed without explanations. So are causes that come from a policy's rules,
-    unless the decision is a refusal.
+    If `full` is false, the output omits the explanations of obligations. It also omits the explanations of causes that
+    come from a policy's rules, except when the decision is a refusal.
     """
     voters = ", ".join(
         f"{vote['member']} {_get_strictest_outcome(vote)}"

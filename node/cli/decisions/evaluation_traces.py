@@ -49,7 +49,10 @@ _WEIGHT_FACTOR_PHRASES: Final = {
 
 
 def print_evaluation_traces(out: Console, decision: DecisionTraces) -> None:
-    """Print the evaluation traces for one round of votes, which show what each vote was based on."""
+    """Print the evaluation traces for one round of voting on an intent.
+
+    A trace shows how the policy was evaluated to reach a vote.
+    """
     for vote in decision["votes_missing"]:
         out.print(f"The decision references vote {shorten_id(vote)}, which is not stored on this node.")
     for trace in decision["workings"]:

@@ -200,10 +200,11 @@ def explain(
 def _list_asset_typo_warnings(
     signing: SigningContext, options: StepOptions, drafts: Iterable[Path], *, near_only: bool
 ) -> list[str]:
-    """Warn about likely typos in a step's asset names, by returning a message for each asset that no policy covers.
+    """Return a warning for each of a step's assets that no policy covers, because the name may be a typo.
 
-    If a covered asset has a similar name, the message suggests it. A typo matters because an uncovered input is left
-    out of the policy evaluation. An uncovered output may still be governed through its inputs.
+    If a covered asset has a similar name, the warning suggests that name. A typo in an input's name matters because the
+    input is then left out of the policy evaluation. An output that no policy covers may still be governed, if it is
+    derived from governed inputs.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import load_known_names

@@ -186,7 +186,7 @@ def format_permitted_columns(
 ) -> str:
     """Describe which columns of an output a decision permits.
 
-    If the policy has an allowlist, only the columns described as permitted can be written.
+    If the policy has an allowlist, the description is exhaustive: no other column can be written.
 
     Args:
         intent: the intent that was decided. If given, the withheld columns are listed too.
@@ -338,11 +338,11 @@ def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> Non
 
 
 def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
-    """Check whether a cause is the reason for a vote's outcome, rather than an additional restriction.
+    """Check whether a cause explains a vote's outcome, rather than merely adding a restriction.
 
-    For example, a rule that only restricts the output is not the reason for a refusal, because it would apply even if
-    the step were permitted. The exception is a refusal because no column is left. In that case, the rules that remove
-    columns are the reason.
+    For example, a rule that only restricts the output doesn't explain a refusal, because the rule would apply even if
+    the step were permitted. There is one exception: if a step is refused because all of its columns were removed, the
+    rules that removed them do explain the refusal.
     """
     is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
     if is_empty and "columns" in cause["parameters"]:
@@ -351,21 +351,25 @@ def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
 
 
 def get_vote_cause_label(evaluation: AssetVote, cause: VoteCause) -> str:
-    """Return the label to print before a vote's cause: `because` or `also restricted:`."""
+    """Return the label to print before one of a vote's causes.
+
+    The label is `because` if the cause explains the vote's outcome, and `also restricted:` if it merely adds a
+    restriction.
+    """
     return "because" if is_decisive_cause(evaluation, cause) else "also restricted:"
 
 
 def get_intent_cause_label(cause: VoteCause, *, is_open: bool = True) -> str:
-    """Return the label to print before an intent's cause: `because` or `also restricted:`.
+    """Return the label to print before one of an intent's causes, which is normally `because`.
 
-    The second label is used if the intent is still waiting and the cause only restricts the output, because such a
-    cause doesn't explain the wait.
+    If the intent is still waiting, a cause that only restricts the output doesn't explain the wait. Such a cause gets
+    the label `also restricted:` instead.
     """
     return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
 def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
-    """Print the details that distinguish a waiting intent from other intents for the same versions."""
+    """Print details, such as the requester and purpose, that tell apart intents waiting to write the same versions."""
     # If there is no intent yet, no votes have been requested, and the previous line already shows the run and step.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     prepositions = {"requester": "by", "purpose": "for", "realm": "in"}
@@ -389,7 +393,10 @@ def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
 
 
 def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) -> None:
-    """Print the waiting intents of this organization (`member`), and partners' intents that it may approve."""
+    """Print the intents that are waiting for a decision, for the organization `member`.
+
+    The list includes that organization's own intents, and partners' intents that the organization can approve.
+    """
     if not rows:
         out.print("Nothing is waiting.")
     for intent in rows:

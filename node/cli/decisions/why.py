@@ -281,10 +281,10 @@ def _print_explanation(
     """Print one coalition's section of the `comity why` output.
 
     Args:
-        headline: the summary line that was already printed for all coalitions. The section's own summary line is
-            omitted if it is the same.
-        printed: the messages that earlier sections printed about copies blocked from reaching partners. These messages
-            apply to all coalitions, so they aren't repeated.
+        headline: the overall summary line, which has already been printed. The section omits its own summary line if
+            the two are identical.
+        printed: the messages that earlier sections have printed about blocked copies to partners. Such a message
+            applies to all coalitions, so this section doesn't repeat it.
     """
     # A single coalition cannot determine why a column is missing.
     if (summary := format_summary_line([explanation])) != headline and not (
@@ -353,7 +353,8 @@ def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) 
 def _format_refusal_heading(refusal: BridgeRefusal) -> str:
     """Return the `comity why` heading for a problem that arose without a vote by the members.
 
-    The problem is a refused step, a failed step, or a copy that was blocked from reaching partners.
+    There are three such problems: a step was refused, a step failed, or a version was blocked from being copied to
+    partners.
     """
     if is_copy_refusal(refusal):
         if "has_copy" in refusal:
@@ -365,7 +366,7 @@ def _format_refusal_heading(refusal: BridgeRefusal) -> str:
 
 
 def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
-    """Print a step of a paused run for which votes cannot be requested yet."""
+    """Print the status of a step that belongs to a paused run and whose intent can't be submitted yet."""
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
     out.print(
@@ -416,9 +417,10 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
 
 
 def _print_column_details(out: Console, explanation: WhyResponse, request: ExplainedIntent) -> None:
-    """Print the details about a column that the `comity why` summary line omits, such as classes and obligations.
+    """Print the details that `comity why` shows about a column below the summary line, such as its classes.
 
-    `request` is the intent to explain. It must already be filtered to the asset that contains the column.
+    The details also include the obligations that apply to the column. `request` is the intent to explain. The caller
+    must already have narrowed that intent to the asset that contains the column.
     """
     decision, column = request["decision"], explanation["column"].casefold()
     if decision is None or not decision["outputs"]:
@@ -572,7 +574,7 @@ def _print_intent_explanation(
 
 
 def _print_code_change(out: Console, request: ExplainedIntent) -> None:
-    """Print a step's code digest, but only if the same step was also requested with different code."""
+    """Print an intent's code digest, but only if other intents for the same step had different code."""
     if request["codes"] == 1:
         return
     code, before = request["intent"]["body"]["code"], request["code_before"]
@@ -733,7 +735,10 @@ def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
 def _print_work_records(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
-    """Print the work recorded under a permit. Unless `full` is true, print only discarded or problematic results."""
+    """Print the records of the work done under a permit, such as starting a step and writing its outputs.
+
+    If `full` is false, print only the outputs that were discarded or have a problem, such as being tainted.
+    """
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""

@@ -93,8 +93,8 @@ _UNDECIDED_STATES: Final = {
 class PermitEffect:
     """One change that a permit makes to a table, such as dropping or masking a column.
 
-    For a change to the whole table, `column` is empty, and `action` is the end of a sentence, such as "with
-    restrictions".
+    If the change affects the whole table, `column` is empty. In that case, `action` is a phrase such as "with
+    restrictions", which completes a sentence in the `comity why` summary.
     """
 
     action: str
@@ -144,9 +144,10 @@ class AssetSummary:
 
 
 def merge_asset_summaries(summaries: Iterable[AssetSummary]) -> AssetSummary:
-    """Merge several coalitions' summaries of the newest request for an asset.
+    """Merge the summaries that several coalitions give of one asset into a single summary for `comity why`.
 
-    The merged summary has the worst state and all of the restrictions.
+    Only the summaries of the newest request to write the asset are used. The result has the worst of their states, such
+    as "refused", and all of their restrictions.
     """
     parts = list(summaries)
     newest = max(parts, key=lambda summary: (summary.at, summary.generation, -summary.state))
@@ -256,9 +257,10 @@ def is_outdated(explanation: WhyResponse) -> bool:
 
 
 def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> list[str]:
-    """Return notes for `comity why` about an asset's latest version, such as that steps are blocked from reading it.
+    """Return notes for `comity why` about an asset's latest version, for example that steps can't read it.
 
-    `state` is the state of the newest intent to write the asset. A note is omitted if that state already conveys it.
+    `state` is the status that `comity why` already reports for the newest intent to write the asset. Notes that would
+    only repeat this status are omitted.
     """
     invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
     is_earlier = (
@@ -287,11 +289,11 @@ def _reads_governed_data(request: ExplainedIntent) -> bool:
 
 
 def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
-    """Return the intents that explain an asset's current state, each filtered to that asset.
+    """Return the intents that explain an asset's current state, each narrowed to the parts about that asset.
 
-    The list contains the following intents, in order, where they exist:
+    The list contains whichever of the following intents exist, in this order:
 
-    1. The newest intent that requests a version after the current one.
+    1. The newest intent that asks to write a version newer than the current one.
     2. The intent that wrote an invalidated or tainted version.
     3. The intent that wrote the current version.
     """
@@ -363,7 +365,10 @@ def is_copy_refusal(refusal: BridgeRefusal) -> bool:
 
 
 def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
-    """Check whether an intent's output `asset` is the extract of a table that is offered for pooled queries."""
+    """Check whether an intent's output `asset` is a copy of a table that a site prepares for pooled queries.
+
+    Like an AI agent's extract, this copy has the policy's restrictions applied, and queries run against it.
+    """
     from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 
     return any(
@@ -373,9 +378,9 @@ def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
 
 
 def is_served_extract(row: WorkRecord) -> bool:
-    """Check whether a record of a step's work is for an extract (a restricted copy of a table) that served queries.
+    """Check whether a step's output was discarded only because it was an extract that had served its queries.
 
-    Such an extract is discarded after use, so the discarded output does not indicate a failure.
+    An extract is a restricted copy of a table. It is always discarded after use, so this doesn't indicate a failure.
     """
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
@@ -408,13 +413,14 @@ def _summarize_requested_asset(
 ) -> AssetSummary:
     """Summarize what happened to `asset` under one intent, for `comity why`.
 
-    The intent must already be filtered to that asset. The state is chosen as follows:
+    The caller must already have narrowed the intent to that asset. The summary's state comes from the first case that
+    applies:
 
-    - If the intent is undecided and no version was written, the state is the intent's status.
-    - If no output is permitted, the state is normally refused. It is deferred if there are votes and none is a refusal.
-    - If a version was written, the state is that version's state.
-    - Otherwise, the first of these applies: read for queries, failed, blocked from starting, offered for pooled
-      queries, started, permit expired, or permitted.
+    - The intent is undecided and no version was written: the intent's own status.
+    - No output was permitted: "deferred" if there are votes and none of them is a refusal, and otherwise "refused".
+    - A version was written: the state of that version.
+    - The output was permitted but not written: the first that is true of "read for queries", "failed", "blocked from
+      starting", "offered for pooled queries", "started", "permit expired", and "permitted".
     """
     intent, decision = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
@@ -603,8 +609,8 @@ def _list_obligation_reasons(
 ) -> tuple[str, ...]:
     """Return the messages of the policy rules that require an obligation.
 
-    If `column` is given, use only the rules that mention that column. If there are none, use the rules that select
-    columns by class.
+    If `column` is given, only the rules that name that column are used. If no rule names the column, the rules that
+    select columns by class are used instead.
     """
     requiring_rules = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
     if column_class := obligation["parameters"].get("class"):

@@ -188,7 +188,10 @@ def _format_restrictions(effects: Iterable[PermitEffect]) -> str:
 
 
 def _select_strictest_effects(effects: Iterable[PermitEffect]) -> list[PermitEffect]:
-    """Reduce a permit's changes to a table to the strictest one per column, plus each distinct change to rows."""
+    """Filter the changes that a permit makes to a table, keeping only the strictest change for each column.
+
+    Changes that affect rows rather than a column are all kept, without duplicates.
+    """
     ranks = {action: rank for rank, action in enumerate(_COLUMN_ACTION_VERBS)}
     strictest: dict[str, PermitEffect] = {}
     for effect in sorted(effects, key=lambda effect: ranks.get(effect.action, len(ranks))):
@@ -246,7 +249,7 @@ def _format_column_summary(summary: AssetSummary, column: str) -> str:
 
 
 def _explain_missing_column(summary: AssetSummary) -> str:
-    """Explain why a version lacks a column that none of the applied rules mentions."""
+    """Explain why a column is missing from an asset version, when none of the applied rules mentions that column."""
     if summary.is_checked:
         return "it was absent when Comity checked the table"
     if summary.unnamed_count:

@@ -71,8 +71,8 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
 def _capture_coalition_error(row: dict[str, Any]) -> Generator[None]:
     """Catch a Comity error while renewing one coalition's certificate, so that other coalitions are still processed.
 
-    The error message is stored under `problem` in `row`, the result for that coalition. An error from the device that
-    stores the signing key is re-raised instead, which aborts the command.
+    `row` is the result that will be reported for the coalition, and the error message is stored in `row["problem"]`.
+    Errors from the device that stores the signing key are not caught, so they abort the command.
     """
     try:
         yield

@@ -94,9 +94,10 @@ def print_coalition_status(out: Console, status: Any) -> None:
 
 
 def _format_pending_signers(status: Any) -> str:
-    """Describe which members still need to sign a draft.
+    """Describe which members still need to sign a draft epoch.
 
-    With ballots, only some of the other members need to sign, and the text says so.
+    If the coalition uses ballots, a quorum of signatures is enough. The text then says that only some of the listed
+    members need to sign.
     """
     own = status["own_missing"]
     others = [member for member in status["unsigned"] if member not in own]
@@ -355,10 +356,10 @@ def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: in
 
 
 def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
-    """Return the old and new values of a setting that a draft epoch changes, without the entries that they share.
+    """Return the old and new values of a setting that a draft epoch changes, with the unchanged entries removed.
 
-    This applies to lists of column classes and to the lines of table definitions. In a long list, a reviewer would
-    otherwise overlook a removed entry.
+    In a long list, a reviewer could otherwise overlook a deleted entry. Only two kinds of setting are shortened: lists
+    of column classes, and the lines of table definitions.
     """
     values = change["before"], change["after"]
     if change["what"] == "table":
@@ -433,9 +434,9 @@ _VALUE_FORMATTERS: Final[Mapping[str, Callable[[Any], str]]] = {
 def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
     """Print a warning if an epoch was drafted so long ago that activating it will make recent outputs unusable.
 
-    Once the epoch takes effect, partners refuse an input that was written under the previous epoch too long after the
-    draft. The new epoch's policy engine sets that time limit. A coalition's first epoch needs no warning, because no
-    outputs precede it.
+    Until a draft takes effect, steps keep writing outputs under the previous epoch. Afterward, partners accept those
+    outputs as inputs only if they were written within a time limit of the draft's creation. The new epoch's policy
+    engine sets that limit. A coalition's first epoch needs no warning, because no outputs precede it.
 
     Spec: docs/spec/lineage.md section 3, row 4a.
     """

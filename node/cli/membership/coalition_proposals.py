@@ -189,7 +189,10 @@ def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str
 
 
 def require_proposal_file(signing: SigningContext, file: Path) -> None:
-    """Raise `ConfigError` if `file` is a proposal file that the node deleted because the proposal has closed."""
+    """Raise `ConfigError` if `file` is the path of an epoch proposal that is no longer open.
+
+    The node deletes a proposal's file when the proposal closes, which is how this function detects the case.
+    """
     from comity.node.node_dir.node_directory import NodeDirectory
 
     folders = {

@@ -61,7 +61,10 @@ POLL_INTERVAL_S: Final = 0.1
 def sign_file_or_proposal(
     at: SigningOptions, target: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
 ) -> None:
-    """Sign a coalition file, or an open proposal identified by its ID or by the domain that it admits."""
+    """Sign a coalition file or an open proposal for a new epoch.
+
+    A proposal can be specified by its ID, or by the domain of the organization that it would add to the coalition.
+    """
     is_name = not target.exists() and target.suffix != ".toml" and len(target.parts) == 1
     file, invitee = _find_proposal(at, target.name.lower()) if is_name else (target, "")
     if expect_key and not invitee:
@@ -95,13 +98,16 @@ def _get_member_keys(file: CoalitionFile, member: str) -> list[PublicKey]:
 
 
 def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
-    """Find an open proposal by its ID prefix or its invitee's domain, in any of the node's coalitions.
+    """Find an open proposal for a new epoch, in any of the node's coalitions.
+
+    `name` is either a prefix of the proposal's ID, or the domain of an organization that the proposal would admit.
 
     Returns:
-        The path of the proposal's file, and the invitee's domain (empty if `name` is an ID).
+        The path of the proposal's file, and that organization's domain. The domain is empty if `name` is an ID.
 
     Raises:
-        `ConfigError`: if there isn't exactly one match, or if a proposal found by domain also makes other changes.
+        `ConfigError`: if there isn't exactly one match. Also raised if `name` is a domain and the proposal does more
+            than admit that organization.
     """
     signing = at.load_signing_context()
     matches: list[tuple[Path, EpochProposal]] = []

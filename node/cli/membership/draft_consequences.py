@@ -90,9 +90,9 @@ def _describe_edition_changes(before: Epoch, after: Epoch) -> list[str]:
 
 
 def describe_newly_shared_assets(signing: SigningContext, file: CoalitionFile) -> list[str]:
-    """Return a warning about this organization's internal assets that a draft epoch would expose to partners' votes.
+    """Return a warning if a draft epoch would let partners vote on assets that have so far been internal.
 
-    The warning is returned in a list, which is empty if there are no such assets.
+    The warning lists those assets of this organization. The result is a list, which is empty if there is no warning.
     """
 
     def is_governed(epoch: SignedRecord, asset: str) -> bool:

@@ -124,9 +124,10 @@ class NewCoalitionSpec:
         print_warnings(guesses if at.as_json else [], strict=False)
 
     def adapt_to_invitees(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
-        """Return rules that every invitee's node can evaluate, and print whether exports are closed.
+        """Return a version of the new coalition's rules that every invitee's node can evaluate.
 
-        `editions` maps each invitee to the newest version of the policy engine that its node supports.
+        The method also prints whether exports are closed under those rules. `editions` maps each invitee to the newest
+        version of the policy engine that the invitee's node supports.
 
         Raises:
             `ConfigError`: if an invitee can't evaluate the rules that the inviter explicitly requested.

@@ -176,8 +176,8 @@ def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: st
 def build_own_card(signing: SigningContext, key: PublicKey, other_addresses: Sequence[str]) -> Card:
     """Return the card that this node presents when it joins a coalition.
 
-    The card includes this node's loopback addresses only if all of the other party's addresses (`other_addresses`) are
-    loopback addresses too.
+    This node's loopback addresses are normally left off the card. They are included only if the other organization's
+    node also has nothing but loopback addresses, which are passed as `other_addresses`.
 
     Raises:
         `ConfigError`: if the signing key, `key`, isn't the organization key on the card.

@@ -90,7 +90,7 @@ class _OpenInvitation:
     def send_draft(
         self, identity: SigningIdentity, own_card: Card, file: CoalitionFile, draft: SignedRecord
     ) -> None:
-        """Make the draft available to the invitee, without the inviter's signature."""
+        """Make the draft epoch available to the invitee, with the inviter's signature removed."""
         zeroed_signatures = tuple(
             replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures
         )
@@ -283,10 +283,12 @@ def _publish_founders(invitations: dict[str, _OpenInvitation], founders: Founder
 def _iter_invitee_requests(
     at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, InviteeRequest]]:
-    """Wait for one request from each invitee, and yield the invitee's name and the request as each arrives.
+    """Wait for one request from each invitee, and yield `(invitee name, request)` as each request arrives.
 
-    `members` lists the founding members once they are known. While the list is empty, the awaited request is the
-    invitee's first contact. Afterward, it is the invitee's response to the draft epoch.
+    Which request is awaited depends on `members`, the list of the coalition's founding members:
+
+    - If the list is empty because the founders aren't known yet, wait for each invitee's first contact.
+    - Otherwise, wait for each invitee's response to the draft epoch.
     """
     pending = {name: invitation.folder for name, invitation in invitations.items()}
     while pending:
@@ -333,11 +335,12 @@ def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> Sig
 
 
 def _require_no_proposal(signing: SigningContext) -> None:
-    """Raise `ConfigError` if an already proposed epoch would conflict with a new draft epoch.
+    """Raise `ConfigError` if an existing proposal for the next epoch would conflict with a new draft.
 
-    An open proposal always conflicts, because only one draft of an epoch can take effect. In a coalition without
-    ballots, each member can sign only one draft. There, another member's proposal conflicts even after it has closed,
-    for as long as the node lists it.
+    An open proposal always conflicts, because only one draft of an epoch can take effect.
+
+    If the coalition doesn't use ballots, each member can sign only one draft of an epoch. In such a coalition, a closed
+    proposal from another member also conflicts, for as long as the node still lists that proposal.
     """
     has_ballots = bool(drafts.decode_epoch(signing.read_coalition_file().epochs[-1]).ballot_keys)
     for proposal in signing.create_reader_client().list_proposals():
@@ -355,9 +358,10 @@ def _require_no_proposal(signing: SigningContext) -> None:
 def _build_inviter_card(
     signing: SigningContext, identity: SigningIdentity, current: CoalitionFile | None
 ) -> Card:
-    """Return the inviter's card with the current signing key as its organization key.
+    """Return the inviter's card, listing the key that the inviter is signing with as the organization key.
 
-    A member of an existing coalition may sign with any of its registered keys.
+    The card's original key may be different, because a member of an existing coalition may sign with any of its
+    registered keys.
     """
     card, key = read_card(signing.home.card), identity.signer.public_key
     if current is not None and key in current.get_member_keys(card.member):

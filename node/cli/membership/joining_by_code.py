@@ -202,10 +202,11 @@ def _review_and_sign_draft(
 
 
 def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card: Card) -> bytes:
-    """Print a new coalition's founding members and return their fingerprint, if the invitee is among them.
+    """Check that the invitee is among a new coalition's founders, then print them and return their fingerprint.
 
-    The list must include the invitee's own key. Reading the fingerprint aloud tells the others that this key is
-    correct, so the fingerprint of a list without the key must never be shown.
+    The list of founders must include the invitee's own key. When the invitee reads the fingerprint aloud, the other
+    founders take that as confirmation that the listed key is correct. The fingerprint must therefore never be shown if
+    the invitee's key is missing.
     """
     if own_card.to_member_entry().to_member() not in founders.members:
         raise ConfigError(
@@ -238,10 +239,10 @@ def _validate_offered_draft(
     own_card: Card,
     compared_fingerprint: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
-    """Validate an inviter's draft epoch, and return the inviter's card, the coalition file, and the draft.
+    """Validate the draft epoch that an inviter sent to this organization.
 
-    All three must be consistent with the invitation code. The draft's entry for this organization must also match this
-    organization's card exactly.
+    Returns the inviter's card, the coalition file, and the draft, all of which must be consistent with the invitation
+    code. The draft must also list this organization exactly as this organization's own card describes it.
     """
     file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:

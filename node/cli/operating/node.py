@@ -304,7 +304,7 @@ def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
 def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
     """Save the node's addresses, and acquire the process lock to signal immediately that a node is starting.
 
-    `comity node start` calls this before importing the rest of the node, because those imports take a second or two.
+    Importing the node's modules takes a second or two, so `comity node start` calls this function first.
     """
     from comity.node.os_utils.process_lock import acquire_process_lock
 
@@ -318,9 +318,10 @@ def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: 
 
 
 def select_transport_factory(contents: NodeDirectoryContents) -> TransportFactory:
-    """Return the factory for the transport that connects the node to other members, which is normally libp2p.
+    """Return a factory for the network transport that connects the node to other members.
 
-    If libp2p isn't installed and the node has only single-member coalitions, the transport has no peers.
+    The transport normally uses libp2p. If libp2p isn't installed and the node has only single-member coalitions, the
+    factory creates a transport without networking instead.
     """
     from comity.gossip.no_peers import NullTransport
     from comity.node.run import create_libp2p_transport

@@ -119,8 +119,8 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
 def _list_forbidden_columns(version: LineageVersion) -> list[str]:
     """Return the columns that an asset version must not contain.
 
-    This includes disallowed columns that the step never returned, because the table's older data files may still
-    contain them.
+    The result is not limited to the columns that were withheld from this version. It also has disallowed columns that
+    the step didn't return, because the table's older data files may still contain those columns.
     """
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
@@ -151,7 +151,8 @@ def _collect_withheld_column_keys(
 def _find_withheld_column_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
     """Return the columns that an asset's recent permits withhold because they are copies of other columns.
 
-    The function inspects permits because a permitted step may not have produced a materialization record.
+    The columns come from permits rather than from materialization records, because a permitted step may not have
+    produced such a record.
     """
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
@@ -183,9 +184,10 @@ def _is_column_withheld(intent: ExplainedIntent, asset: str, column: str) -> boo
 def _collect_permitted_outputs(
     at: CommonOptions, asset: str, versions: list[LineageVersion]
 ) -> list[PermittedOutput]:
-    """Return what an asset's table is allowed to contain, as a list of permitted outputs.
+    """Return what an asset's table is allowed to contain, as a list of `PermittedOutput` objects.
 
-    The outputs come from two permits: the one that the asset would get now, and the one for its latest version.
+    The list combines two permits: the permit that a step writing the asset would get now, and the permit under which
+    the asset's latest version was written.
     """
     request = build_step_request(None, StepOptions((asset,)))
     if versions:

@@ -209,7 +209,10 @@ def _describe_quorum(status: NodeStatus) -> str:
 
 
 def _describe_uncounted_votes(status: NodeStatus) -> str:
-    """Return a message that lists the connected members whose votes aren't counted, which prevents a quorum."""
+    """Return a message that names the connected members whose votes aren't being counted.
+
+    The message explains that no decisions can be made as a result.
+    """
     uncounted_members = [
         peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]
     ]

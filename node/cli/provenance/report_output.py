@@ -76,8 +76,8 @@ def print_coverage(
 ) -> None:
     """Print the node's own, unconfirmed assessment of how complete an audit report is.
 
-    `verdict` is the result of checking the report's log, if available. Anything that this check has already reported or
-    corrected is omitted.
+    `verdict` is the result of checking the report's log, or `None` if there was no such check. The output omits any
+    part of the assessment that the log check has already reported or corrected.
     """
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):

@@ -177,7 +177,8 @@ def _compare_file_with_record(
 def _read_sidecar_salt(file: Path, asset: str) -> bytes:
     """Read the salt for a data file's digest from the `.comity` metadata file next to the data file.
 
-    The digest can't be recomputed without the salt, so an intact file would look the same as a modified file.
+    A missing salt is an error. Without the salt, the digest can't be recomputed, so there is no way to tell whether the
+    data file was modified.
     """
     from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, read_sidecar_salt
 
@@ -226,10 +227,11 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
 
 
 def _format_report_subject(report: VersionReport) -> str:
-    """Format what a verification report is about, for display.
+    """Describe what a verification report says about an asset version, for display.
 
-    The text is the type of statement that the report makes (`claim`), followed by the check name or cause if there is
-    one. If the report has no such type, the text lists the codes of its checks.
+    A report usually has a statement type, in its `claim` field. The text is then that type, followed by the name of the
+    check or the cause, if there is one. For a report without a statement type, the text lists the codes of the report's
+    checks.
     """
     if report["check"]:
         return f"{report['claim']} {quote_if_needed(report['check'])}"
