@@ -151,7 +151,10 @@ class ToolCallRequest:
     """Launch tickets for this call's `run`, as in `StepRequest`. They prove which agent is making the call."""
 
     def compute_run_id(self) -> str:
-        """Derive the run ID from the tool, arguments, and nonce, so that the run's ticket authorizes only this call."""
+        """Derive a run ID that is unique to this tool call, from the tool name, the arguments, and a nonce.
+
+        A ticket authorizes one run, so the agent's ticket for this run ID can't be used for any other call.
+        """
         encoded = msgspec.json.encode([self.tool, self.arguments, self.nonce], order="sorted")
         return f"mcp-{sha256(encoded).hex()[:32]}"
 

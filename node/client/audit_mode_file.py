@@ -1,10 +1,10 @@
-"""Reads `observed.json`, and matches and edits the patterns that put assets in audit mode.
+"""Reads, matches, and edits the patterns that select the assets in audit mode.
 
 Steps that write these assets run unchanged, and the node records the decisions that it would have made.
 
-CLI commands write the patterns to `observed.json` in the node directory. The node and the Dagster integration read the
-file for every step, so turning audit mode off takes effect immediately. Turning audit mode on takes effect only after
-the node has signed the change (see `comity.node.maintenance.audit_mode_signing`).
+CLI commands write the patterns to the file `observed.json` in the node directory. The node and the Dagster integration
+read the file for every step, so turning audit mode off takes effect immediately. Turning audit mode on takes effect
+only after the node has signed the change (see `comity.node.maintenance.audit_mode_signing`).
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ class AuditModePatterns:
 
     The last pattern that matches an asset wins. A pattern that starts with `!` excludes assets from audit mode.
 
+    The list that the node has signed can lag behind the list that the operator requests in `observed.json`. An object
+    can therefore contain both lists, and an asset is then in audit mode only if both lists select it.
+
     Attributes:
-        wish: an optional second list, which an asset must also match. It is used when `patterns` is the list that the
-            node has signed, and contains the list that the operator currently requests in `observed.json`.
+        wish: the optional second list, as requested by the operator. If it is set, `patterns` is the signed list.
     """
 
     patterns: tuple[str, ...] = ()
@@ -54,11 +56,13 @@ class AuditModePatterns:
         )
 
     def split_by_policy_coverage(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
-        """Split the audit mode patterns by whether they overlap any of a policy's asset patterns (`governed`).
+        """Split the audit mode patterns into those that overlap a policy's asset patterns and those that don't.
+
+        `governed` contains the policy's asset patterns. Exclusions, which start with `!`, are treated specially: they
+        are never counted, and they are returned only if an ordinary pattern overlaps too.
 
         Returns:
-            The overlapping patterns, and a count of the other patterns. Exclusions (patterns that start with `!`)
-                aren't counted. If only exclusions overlap, no patterns are returned.
+            A pair: the overlapping patterns, and the number of patterns that don't overlap.
         """
         wildcards = [pattern for pattern in governed if "*" in pattern]
         overlapping = tuple(
@@ -99,10 +103,10 @@ class AuditModePatterns:
         return text
 
     def _with_rule(self, rule: str) -> AuditModePatterns:
-        """Return a copy of the pattern list with one more pattern, `rule`, which overrides the existing ones.
+        """Return a copy of the audit mode patterns with a new pattern, `rule`, that overrides the existing ones.
 
-        The new pattern is inserted after the last pattern that it conflicts with. Patterns that have no effect are
-        removed.
+        Later patterns take precedence, so the new pattern is inserted after the last pattern that it conflicts with.
+        Patterns that no longer have any effect are removed.
         """
         pattern = _strip_exclusion_prefix(rule)
         rules = [old for old in self.patterns if not is_pattern_within(_strip_exclusion_prefix(old), pattern)]

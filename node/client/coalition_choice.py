@@ -83,9 +83,10 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
 
 
 def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
-    """Return the `--coalition` value that selects a given coalition: normally its name, or else a prefix of its ID.
+    """Return the `--coalition` value that selects a given coalition, which is normally the coalition's name.
 
-    The prefix is needed if another coalition has the same name and would be selected too, or instead.
+    If the name could select a different coalition with the same name, a prefix of the coalition's ID is returned
+    instead.
     """
     same_name = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
     return entry.name if same_name == [entry] else entry.coalition[:16]

@@ -139,8 +139,9 @@ class ColumnShape:
 
 
 def describe_values(kind: str) -> str:
-    """Return the display name for a kind of detected PII, such as "phone numbers" for `telephone numbers`.
+    """Return the display name for a kind of detected PII.
 
-    The identifiers of these kinds are part of the API and can't be reworded, so display names are kept separately.
+    For example, the kind `telephone numbers` is displayed as "phone numbers". The two can differ because a kind's
+    identifier is part of the API and can't be reworded.
     """
     return _VALUE_LABELS.get(kind, kind)

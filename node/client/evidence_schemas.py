@@ -33,9 +33,9 @@ class StepMeasurement:
     def to_context_measurement(
         self, sources: Iterable[bytes] = (), *, with_lock: bool = True
     ) -> ContextMeasurement:
-        """Convert a step's measurement to the type used in signed records.
+        """Convert a step's measurement of its code and packages to the type used in signed records.
 
-        The result also includes `sources`, the digests of the source code behind the step's outputs.
+        The caller passes the digests of the outputs' source code as `sources`, and these are added to the result.
 
         Raises:
             `RequestRefusedError`: if a digest is malformed.

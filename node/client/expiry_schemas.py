@@ -68,10 +68,10 @@ class ExpiringItem:
 
     @property
     def is_short_lived(self) -> bool:
-        """Whether the item's lifetime is too short to warrant an expiry warning.
+        """Whether this expiring item, such as a credential, has too short a lifetime to warrant an expiry warning.
 
-        Items that `comity renew` renews by default never count as short-lived. They include the node's certificate and
-        credential, without which no step can run.
+        This is always false for the items that `comity renew` renews by default. Those items include the node's
+        certificate and credential, without which no step can run.
         """
         return self.ends - self.began < SHORT_LIFETIME_S and not self.is_default
 

@@ -41,13 +41,14 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         published: whether Comity's IO manager copies the asset to partners.
         store: the key, class, and locations of the asset's IO manager, or empty for the default IO manager.
         traced: whether the asset's SQL or definition provides column-level lineage.
-        tableless: whether Comity is known to be unable to drop columns, because it receives neither a table nor a
-            query.
+        tableless: whether the asset is known to give Comity neither a table nor a query. If so, Comity can't drop any
+            columns.
         folder: the folder of a dbt model within its project.
         schema: the custom schema of a dbt model.
         file_writes: how a dbt model writes files, such as `COPY` or `external`.
         selected: the columns that appear in a dbt model's SQL or YAML. The list includes `*` if there may be more.
-        sources: for each column, the input columns that it is derived from, except those with the same name.
+        sources: the input columns that each column is derived from. An input column is omitted if it has the same name
+            as the derived column.
     """
 
     asset: str
@@ -87,9 +88,10 @@ class ProjectAsset(msgspec.Struct, frozen=True):
 
 
 def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str = "") -> str:
-    """Return why an asset's key prefix, group, folder, or schema suggests that it is an export, or an empty string.
+    """Return a reason why an asset might be an export, or an empty string if there is none.
 
-    The result is only a hint, and never causes a step to be blocked.
+    The reason is based on words in the asset's key prefix, group, folder, or schema. It is only a hint, and never
+    causes a step to be blocked.
     """
     candidates = {"key prefix": asset.rpartition("/")[0], "group": group, "folder": folder, "schema": schema}
     for label, name in candidates.items():
@@ -105,10 +107,10 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
 def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
     """Return the keys of the IO managers that write to a remote service, where other parties might read the data.
 
-    An IO manager is omitted if it stores more than half of the project's assets. A remote service justifies only a
-    warning.
+    Such an IO manager is only weak evidence of an export, enough to justify a warning. An IO manager is left out of the
+    result if it stores more than half of the project's assets.
 
-    `stores` has one entry per asset, which lists the key, class, and locations of that asset's IO manager.
+    `stores` has one item per asset. Each item lists the key, class, and locations of that asset's IO manager.
     """
     counts = Counter(store[0] for store in stores if store and _REMOTE_STORE.search(" ".join(store[1:])))
     return {key for key, count in counts.items() if 2 * count <= len(stores)}

@@ -117,7 +117,10 @@ class ReturnedColumns:
 
     @property
     def has_result(self) -> bool:
-        """Whether a step has reported on the output that it returned, rather than only on the asset's readers."""
+        """Whether a step has reported what it returned for this asset.
+
+        If not, this object contains only what the node knows about the asset's downstream readers.
+        """
         return bool(self.columns or self.sign or self.is_unseen) or self.reader == "unknown"
 
 

@@ -1,7 +1,8 @@
-"""Recognizes column names that indicate contact data, and names of related flags such as `has_email`.
+"""Recognizes the names of contact data columns, and of related flag columns such as `has_email`.
 
-A flag column could change type and start to contain real contact data. The PII scan is the safeguard against that, so
-the name patterns cover only the kinds of data that the scan detects.
+A flag column looks harmless, but it could later change type and contain real contact data. Comity relies on its scan of
+column values for PII to catch that. The names recognized here therefore cover only the kinds of data that the scan can
+detect.
 """
 
 from __future__ import annotations

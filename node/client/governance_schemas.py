@@ -1,8 +1,13 @@
 """Defines the API types for governed assets, releases, deletions, policy trials, proposals, and invitations.
 
-Clients use them to find out which assets a policy covers and whether a member may receive a copy of a version, to test
-draft policies, and to propose the next epoch. The responses for inspection commands are in
-`node/client/governance_responses.py`.
+Clients use these types to:
+
+- Find out which assets a policy covers.
+- Check whether a member may receive a copy of a version.
+- Test draft policies.
+- Propose the next epoch.
+
+The responses for inspection commands are in `node/client/governance_responses.py`.
 """
 
 from __future__ import annotations
@@ -50,8 +55,8 @@ class ReleaseRequest:
 def list_copy_refusal_codes(causes: Iterable[CodedReason]) -> list[str]:
     """Return the sorted cause codes that explain why a copy to a partner was refused.
 
-    Only a code with the `copy_` prefix distinguishes a refused copy from a refused step. If no code has that prefix,
-    `copy_undecided` is added.
+    The result always has at least one code that starts with `copy_`, because that prefix is the only way to tell a
+    refused copy from a refused step. If none of the given causes has the prefix, the code `copy_undecided` is added.
     """
     codes = {cause.code for cause in causes}
     return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})

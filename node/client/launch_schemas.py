@@ -1,8 +1,8 @@
 """Defines the requests that the launch gate sends before a run starts and while it is paused, and their responses.
 
 If only part of a run is permitted, the run is stopped and replaced by new runs for the permitted parts, called
-continuations. A continuation's ID is derived from the original run's ID. Ordinary runs get random IDs, so a run can't
-pass as a continuation merely by having a forged tag.
+continuations. A continuation is recognized by its run ID, which is derived from the original run's ID. Ordinary runs
+get random IDs, so forging a Dagster run tag isn't enough to make a run look like a continuation.
 """
 
 from __future__ import annotations

@@ -57,9 +57,10 @@ _NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:c
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """The local development node for the project directory `project`, whose rules (if any) are in `comity/`.
+    """The local development node for one project.
 
-    If `ruled` is false, all assets are in audit mode.
+    `project` is the project's directory. The project's rules, if any, are in its `comity/` subdirectory. `ruled` says
+    whether the project has rules. If it doesn't, all assets are in audit mode.
     """
 
     project: Path
@@ -76,7 +77,7 @@ class LocalNode:
 
     @property
     def data_dir(self) -> Path:
-        """The directory for the data that the project writes while its rules apply."""
+        """The directory for the data that the project writes when the local node is enforcing the project's rules."""
         return self.state_dir / "data"
 
     @property
@@ -105,10 +106,12 @@ class LocalNode:
         )
 
     def format_skipped_rules_notice(self) -> str:
-        """Return a notice that the local node skips some rules, or an empty string if no notice is needed.
+        """Return a notice that the local node skips rules that require a code review or a voucher.
 
-        The skipped rules are those that require a code review or a voucher. If the project has such a rule, the notice
-        is returned when the node is about to start or to load changed rules.
+        The result is an empty string unless both of these are true:
+
+        - The project has such a rule.
+        - The node is about to start, or is about to load changed rules.
         """
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (

@@ -64,10 +64,10 @@ class PermitValues:
     """Warnings about inputs whose pseudonyms may not match in a join."""
 
     def for_output(self, asset: str) -> PermitValues:
-        """Return a copy of a step's pseudonym keys and filter lists, for use with the single output `asset`.
+        """Return a copy of a step's pseudonym keys and filter lists, for use with one of the step's outputs.
 
-        The `earlier` field describes the masking already applied to the inputs of each output. The copy retains only
-        the entry for `asset`.
+        Only the `earlier` field changes. That field maps each output to the masking that was already applied to the
+        output's inputs. In the copy, it contains only the output `asset`.
         """
         return replace(
             self, earlier={name: masking for name, masking in self.earlier.items() if name == asset}

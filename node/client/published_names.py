@@ -273,12 +273,18 @@ SCHEMA_NAMES: Final = {
 
 
 def publish_schemas(schemas: dict[str, Any]) -> dict[str, Any]:
-    """Return JSON schemas that are keyed by class name under their published names, with updated references."""
+    """Rename JSON schemas from their Python class names to the names that the API publishes.
+
+    `schemas` is keyed by class name. Both the keys and the references between the schemas are renamed.
+    """
     return {SCHEMA_NAMES.get(name, name): publish_references(schema) for name, schema in schemas.items()}
 
 
 def publish_references(value: Any) -> Any:
-    """Return a copy of part of a JSON schema, with published names in every `$ref` and `title`."""
+    """Return a copy of a JSON schema fragment that uses the API's published type names instead of Python names.
+
+    The names are replaced in every `$ref` and `title`.
+    """
     if isinstance(value, list):
         return [publish_references(item) for item in cast("list[object]", value)]
     if not isinstance(value, dict):

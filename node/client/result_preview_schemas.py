@@ -1,6 +1,6 @@
-"""Defines the types behind `comity release show`, with which an approver previews a result that awaits approval.
+"""Defines the types behind `comity release show`, which previews an asset version that awaits approval.
 
-They include the API request, its responses, and the job that the node sends to its runner process.
+The types are the API request, its responses, and the job that the node sends to the subprocess that reads the rows.
 """
 
 from __future__ import annotations
@@ -73,10 +73,10 @@ class VersionContent(msgspec.Struct, frozen=True):
 
 
 class ResultPreviewJob(msgspec.Struct, frozen=True, tag="Look"):
-    """A job that tells the node's runner subprocess to preview an asset version for an approver.
+    """A job that tells the node's runner (its subprocess for reading data) to preview a version for an approver.
 
-    The version is one of this organization's own. `before` is the last approved version, and `person` is the column
-    that identifies people.
+    The version must be one that this organization wrote. `before` is the asset's last approved version, and `person` is
+    the column that identifies people.
     """
 
     asset: str

@@ -24,8 +24,10 @@ def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
 def get_retry_flag(code: str, *families: str) -> bool | None:
     """Return whether a retry can resolve the problem that a reason code describes.
 
-    `families` lists the categories in which to look up the code, such as `cause` or `node`. The first category that
-    defines the code is used. Return `None` if the code is unknown, or if it neither refuses nor stops a step.
+    Reason codes are grouped into categories, such as `cause` or `node`. `families` lists the categories to search, and
+    the first category that defines the code is used.
+
+    Return `None` if the code is unknown, or if the code doesn't describe something that refuses or stops a step.
     """
     return next(
         (_load_retry_flags()[family, code] for family in families if (family, code) in _load_retry_flags()),

@@ -1,7 +1,9 @@
-"""Starts a node's runner subprocess, and defines the jobs that the node sends to it over a pipe.
+"""Starts the runner, a subprocess that reads table data for the node, and defines the jobs that it receives.
 
-The runner, which is in `steps/agent_queries`, executes agent queries, result previews, and work on tables offered for
-pooled queries. The runner has its own sandbox subprocess for SQL statements, and talks to the sandbox in the same way.
+The node sends jobs to the runner over a pipe. The runner executes agents' queries, previews versions for approvers, and
+processes the tables that are offered for pooled queries. Its code is in `steps/agent_queries`.
+
+The runner in turn executes SQL statements in a sandbox subprocess, to which it also sends jobs over a pipe.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
-    """The `[agents]` settings, with absolute paths, for the runner (the subprocess that executes a node's queries).
+    """The settings for the runner, which is the subprocess that executes a node's queries.
 
-    `folder` contains the extracts, and exists only as long as the runner does.
+    The values come from the `[agents]` section of the node's settings, with all paths made absolute. `folder` is the
+    directory for extracts, and exists only as long as the runner does.
     """
 
     home: str
@@ -73,15 +76,17 @@ def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
 class ExtractTableSpec(msgspec.Struct, frozen=True):
     """One table of an extract, which is the policy-restricted copy of the data that a query runs against.
 
-    The table is built from one version of each of an asset's partitions.
+    The table is built from an asset's partitions, using one version of each partition.
 
     Attributes:
         asset: the fully qualified asset ID.
-        path: the asset's name within its writer's organization.
-        met: the obligations that were already applied to every one of those versions when it was created.
-        columns: the columns listed in the versions' materialization records.
-        met_groups: like `met`, but for minimum group sizes over several columns. They are listed separately because an
-            older release's query runner would skip them if they were in `met`.
+        path: the asset's name without the writer's domain.
+        met: the obligations that all of the partitions already satisfy, because they were applied when the partitions
+            were written.
+        columns: the columns listed in the partitions' materialization records.
+        met_groups: the already satisfied obligations that set a minimum group size over several columns. These are kept
+            out of `met` because the query subprocess of an older Comity release would skip them if they were listed
+            there.
     """
 
     asset: str
@@ -129,9 +134,10 @@ class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
 
 
 class TableToDescribe(msgspec.Struct, frozen=True):
-    """A table partition whose column types the node's runner subprocess should look up.
+    """A table partition whose column types should be looked up by the node's query subprocess (the runner).
 
-    The object also contains the partition's version ID, and the output that the policy would permit.
+    `version` is the ID of the partition's version. `permitted` describes the part of the table that the policy would
+    allow.
     """
 
     table: ExtractTableSpec
@@ -152,13 +158,14 @@ class OfferedData(msgspec.Struct, frozen=True):
     Attributes:
         asset: the asset ID that policy rules use for the data.
         table: the asset's versions, or `None` if the data is a plain file.
-        is_governed: whether a policy covers the asset. If not, no signed record mentions the underlying table or its
-            additional columns.
+        is_governed: whether a policy covers the asset. If not, no signed record mentions the source table, or any of
+            its columns that aren't offered.
         stamp: a value that changes whenever the data changes.
-        purpose: the coalition's purpose if the coalition has exactly one, and otherwise empty.
+        purpose: the purpose that the coalition's policies define, if there is exactly one. Otherwise empty.
         memory: the path of the response history, a file that tracks which rows earlier query responses were based on.
         key: the key with which rows are hashed.
-        cut: the name of the offer's data cut in the response history, or empty if the offer has no data cut.
+        cut: the name under which the response history stores the offer's data cut, or empty if the offer has no data
+            cut.
     """
 
     form: OfferRequest
@@ -174,9 +181,10 @@ class OfferedData(msgspec.Struct, frozen=True):
 
 
 class CheckOfferJob(msgspec.Struct, frozen=True, tag="CheckOffer"):
-    """A runner job that validates an offered table against its table definition.
+    """A job that checks whether a table offered for pooled queries matches the coalition's definition of the table.
 
-    With `new_cut`, the job also makes a data cut from the current rows.
+    The node's runner subprocess executes the job. If `new_cut` is true, the job also makes a new data cut, so that rows
+    added later are excluded from queries.
     """
 
     data: OfferedData
@@ -199,8 +207,8 @@ class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
 class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
     """A job that computes a site's response to a pooled query, and writes it as a new version of `asset`.
 
-    The node's runner subprocess executes the job. Normally, some aggregates can be withheld because of the site's
-    earlier responses. Setting `let_go` turns that off.
+    The node's runner subprocess executes the job. Normally, an aggregate is withheld if comparing it with the site's
+    earlier responses could reveal too much. If `let_go` is true, earlier responses are ignored.
     """
 
     data: OfferedData
@@ -217,10 +225,10 @@ class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
 
 
 class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):
-    """A job that adds a pooled query response to the site's history of responses, just before it is sent.
+    """A job that adds a pooled query response to the site's history of responses, just before the response is sent.
 
-    The node's runner subprocess executes the job. Other responses may have been sent since this one was computed, so
-    the job first compares this response with those.
+    The node's runner subprocess executes the job. The site may have sent other responses since it computed this
+    response. The job therefore first compares this response with those newer ones, to check that it may still be sent.
     """
 
     data: OfferedData
@@ -241,19 +249,22 @@ Job: TypeAlias = (
 
 
 class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of a job that a node sent to its runner subprocess, or that the runner sent to its SQL sandbox.
+    """The result of a job that ran in a subprocess.
 
-    If `code` is set, the job failed. The fields from `misfits` onward apply only to tables offered for pooled queries,
-    and to the responses computed from them.
+    There are two such subprocesses: the runner, which reads table data for the node, and the sandbox, in which the
+    runner executes SQL.
+
+    If `code` is set, the job failed. `misfits` and the fields declared after it are used only for pooled queries.
 
     Attributes:
         detail: the database's error message, for the AI agent that sent the query.
         private: error details for people only, which may include file names.
         types: the column types, keyed by asset and then by column.
-        context: the measurement of the runner process.
+        context: the measurement of the runner's code and packages.
         walls: the mechanisms that confine the sandbox.
-        worn: whether the process should be replaced. A sandbox sets this when it is near a limit. A runner sets this
-            when it skipped the job because its project is outdated, and a new runner must then run the job.
+        worn: whether the subprocess should be replaced. The sandbox sets this when it is near a limit. The runner sets
+            this when it skipped the job because the project that it loaded is outdated. A new runner must then run the
+            job.
         bytes_exceeded: the size limit at which the rows were truncated, or 0.
     """
 

@@ -15,7 +15,7 @@ TRANSFER_BROKEN: Final = "transfer_broken"
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The node's stored setting that one of its organization's assets is shared with certain members of a coalition."""
+    """A stored setting that shares one of this organization's assets with certain members of a coalition."""
 
     asset: str
     """The fully qualified asset ID."""

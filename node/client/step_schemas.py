@@ -159,11 +159,13 @@ class SourceManifest:
     """The indexes in `lists` for each asset, keyed by the asset name used in its output."""
 
     def compute_digests(self, assets: Iterable[str]) -> dict[str, bytes]:
-        """Compute the source code digest of each of `assets`, skipping assets that have no file lists.
+        """Compute the digest of the source code behind each of `assets`.
+
+        An asset is skipped if this manifest lists no source files for it.
 
         Raises:
-            `RequestRefusedError`: with the code `form_invalid` if an index or digest is invalid, or if there are too
-                many files.
+            `RequestRefusedError`: with the code `form_invalid` if the manifest has an invalid index, an invalid digest,
+                or too many files.
         """
         from comity.protocol.decision_inputs.code_reviews import compute_source_digest, hash_file_list
 
@@ -192,7 +194,7 @@ class SourceManifest:
         }
 
     def select_assets(self, assets: Iterable[str]) -> SourceManifest:
-        """Return a copy of the manifest that contains only `assets` and the file lists that they use."""
+        """Return a copy of this manifest of source files, reduced to the given assets and their lists of files."""
         indexes_by_asset = {name: self.assets[name] for name in assets if name in self.assets}
         new_indexes = {
             index: new
@@ -310,7 +312,10 @@ class PermittedOutput:
 
     @property
     def has_allowlist(self) -> bool:
-        """Whether `columns` is an export's allowlist, which is case-insensitive and allows nothing if empty."""
+        """Whether this output is an export whose `columns` field is an allowlist.
+
+        An allowlist is matched case-insensitively, and an empty allowlist allows no columns.
+        """
         return self.export is not None and self.export.has_allowlist
 
     def filter_allowed_columns(self, names: Iterable[str]) -> list[str]:
@@ -324,7 +329,11 @@ class PermittedOutput:
         return [name for name in names if name in permitted or (allows_any and not permitted)]
 
     def find_columns_to_profile(self, names: list[str]) -> list[str]:
-        """Return the export columns in `names` that the policy neither keeps nor withholds and that lack a profile."""
+        """Return those of an export's columns (`names`) that the step should profile.
+
+        A profile is a column's type and statistics from a sample of its rows. A column needs a profile if the policy
+        neither keeps nor withholds the column, and the node doesn't have a profile of it yet.
+        """
         if self.export is None or self.export.kind == "any":
             return []
         allowlist = self.columns if self.has_allowlist else []
@@ -439,7 +448,7 @@ class StepResponse:
     def waiting_reasons(self) -> list[CodedReason]:
         """The reasons to show for why an undecided step is waiting.
 
-        They consist of declined approvals, unmet requirements, and the causes that explain a missing voucher.
+        There are three kinds: declined approvals, unmet requirements, and causes that explain why a voucher is missing.
         """
         return [
             *self.declined_approvals,

@@ -56,7 +56,7 @@ _OS_METADATA_FILES: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|de
 
 @dataclass(frozen=True, slots=True)
 class ReportRequirements:
-    """The additional requirements that `--after`, `--witness`, and `--require` place on a report."""
+    """The extra checks on an audit report that `comity verify` runs for `--after`, `--witness`, and `--require`."""
 
     after: Path | None
     witnesses: list[Verifier]
@@ -278,8 +278,8 @@ def _print_verification_details(out: Console, checked_report: ReportCheckResult)
 def find_roots_by_fingerprint(digits: str, folder: Path, roots: Roots) -> Roots:
     """Find the coalition roots that match a `--fingerprint` value, by searching the epochs in a report.
 
-    Each epoch has its own roots, and therefore its own fingerprint. If no epoch matches, the `roots` argument is
-    returned unchanged.
+    Each epoch has its own roots, and therefore its own fingerprint. The caller passes the roots to start from as
+    `roots`, and gets them back unchanged if no epoch matches.
     """
     prefix = "".join(digits.split()).lower()
     if compute_roots_fingerprint(roots).hex().startswith(prefix):

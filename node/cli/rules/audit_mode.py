@@ -247,7 +247,7 @@ def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
 
 
 def _rank_by_worst_outcome(asset_entries: Sequence[AuditModeEntry]) -> int:
-    """Return an asset's sort position in the report, based on the worst outcome of its latest run."""
+    """Return an asset's sort position in the audit mode report, based on the worst outcome in its latest run."""
     return min(
         (_OUTCOME_ORDER.index(row["outcome"]) for row in asset_entries if row["in_newest"]),
         default=len(_OUTCOME_ORDER),
@@ -292,7 +292,7 @@ def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
 def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
     """Print what to do next about an asset's latest run in audit mode, without repeating any advice.
 
-    The output also lists the downstream readers that would lose data if the policy were enforced.
+    The output also lists the asset's downstream readers that would lose data if the policy were enforced.
     """
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
         out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")

@@ -305,8 +305,9 @@ def _describe_rule_obligations(
 ) -> list[dict[str, Any]]:
     """List the obligations that a policy's rules require, with a description of each.
 
-    The result has one item for each combination of a rule, an obligation, and a policy entry that it applies to. For an
-    obligation that counts rows, such as a minimum group size, the description says what is counted.
+    A rule can require several obligations, and can apply to several policy entries. The result has one item for each
+    `(rule, obligation, entry)` combination. If an obligation counts rows, as a minimum group size does, its description
+    says what is counted.
     """
     from comity.attestation.policy.count_lint import list_rule_obligations
 

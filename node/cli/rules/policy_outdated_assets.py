@@ -1,6 +1,6 @@
-"""Finds and prints the existing asset versions and copies that new rules would make outdated.
+"""Finds and prints the existing asset versions and copies that would not comply with a new policy.
 
-The `comity policy` commands also use this module to query the node for the assets that it knows.
+The `comity policy` commands also use this module to ask the node which assets it has seen.
 """
 
 from __future__ import annotations

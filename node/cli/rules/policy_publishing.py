@@ -68,8 +68,8 @@ FORECAST_ASSETS_MAX: Final = 20
 class ProtectionChange:
     """The protections that an asset gains and loses under a new policy.
 
-    `asset` can also be a pattern. The change then applies to every matching asset that has no `ProtectionChange` of its
-    own.
+    The `asset` field is either one asset or a pattern. A change for a pattern applies to all matching assets, except
+    those that have their own `ProtectionChange`.
     """
 
     asset: str
@@ -195,8 +195,8 @@ def find_project_policy_files(
     """Find the project's policy file for a coalition.
 
     Returns:
-        The policy paths, and a list of warnings. There is a warning if the file may be the organization's internal
-            policy, and publishing it would send it to partners.
+        A pair: a list of policy file paths, and a list of warnings. A warning means that the file found may be the
+            organization's internal policy, which partners would receive if it were published.
     """
     folder = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
     # A partner may have chosen the coalition's name, so don't build a path from it.
@@ -228,8 +228,8 @@ def _predict_permits(
 ) -> list[AssetForecast]:
     """Predict the permits that this organization's assets would get under a draft policy.
 
-    Only assets that match the given policy entry and already have a version are included. Each asset is evaluated with
-    the inputs of its latest version.
+    An asset is included only if it matches the policy entry `entry` and has been written before. The prediction assumes
+    that the asset has the same inputs as its latest version did.
     """
     own_prefix, forecasts = f"{signing.read_config().member}/", list[AssetForecast]()
     names = sorted(

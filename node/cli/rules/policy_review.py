@@ -85,7 +85,8 @@ _ACTION_PROMPT: Final = (
 class _UndecidedColumn:
     """An export column that the policy neither allows nor withholds.
 
-    `decision` is the name of a policy entry setting, such as `keep`, or `undecided`.
+    `decision` is what `comity policy review` will do with the column. It is either the name of the policy setting to
+    list the column under, such as `keep`, or the value `undecided`.
     """
 
     name: str
@@ -180,9 +181,10 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
 
 
 def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
-    """Remove assets from the node's list of unclassified assets if the local policy file already covers them.
+    """Return a copy of the node's report on exports, without the assets that the user has classified locally.
 
-    An asset counts as covered only if it has an entry without wildcards. The result is an updated copy of `exports`.
+    The report, `exports`, includes a list of unclassified assets. An asset is removed from that list if the local
+    policy file has an entry for it. Entries with wildcards don't count.
     """
     remaining = {
         asset: columns
@@ -303,7 +305,10 @@ def _print_unpublished_decisions(out: Console, reviews: list[_ExportReview], *, 
 def _group_undecided_by_coalition(
     other_coalitions: list[tuple[CoalitionFile, ExportState]],
 ) -> dict[str, list[str]]:
-    """Map each other coalition's name to its closed exports that have undecided columns under its active rules."""
+    """Return the closed exports that still have undecided columns in the node's other coalitions, by coalition name.
+
+    A column is undecided if that coalition's active policy neither allows nor withholds it.
+    """
     undecided = defaultdict[str, list[str]](list)
     for coalition, export in other_coalitions:
         if export.is_undecided and export.kind != "open":

@@ -249,8 +249,8 @@ def _approve_all_versions(
 def _describe_delivery(signing: SigningContext, asset: str, to: str) -> str:
     """Describe how an asset whose release was approved will reach its recipient.
 
-    The answer depends on whether the asset is shared, which only the writer's node knows. The description is generic if
-    another member wrote the asset, or if the node isn't running.
+    The answer depends on whether the asset is shared with `comity share`, and only the writer's node knows that. The
+    description is therefore generic if another member wrote the asset, or if the local node isn't running.
     """
     from comity.node.client import NodeError, share_client
 
@@ -365,7 +365,8 @@ def _deliver_version_decisions(
 ) -> None:
     """Publish approvals or declines for the release of individual asset versions, and print the result.
 
-    The records are signed one at a time. If the first one turns out to have no effect, the rest aren't signed.
+    Each approval or decline is a separate record. The first record is signed and published on its own. If it turns out
+    to have no effect, the remaining records aren't signed.
     """
     from comity.node.client import ReleaseRequest
     from comity.node.messages.copy_causes import describe_pending_copy

@@ -1,6 +1,6 @@
-"""The `comity release show` command, which previews a result that is awaiting release approval.
+"""The `comity release show` command, which previews an asset version that is awaiting release approval.
 
-The command prints the result's metadata and rows, and signs a record that the approver viewed the rows.
+The command prints the version's metadata and rows. It also signs a record stating that the approver viewed the rows.
 """
 
 from __future__ import annotations

@@ -26,12 +26,14 @@ screen.
 def select_versions(
     rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
 ) -> list[ReleaseEntry]:
-    """Select the asset versions whose release to approve or decline, one for each partition and recipient.
+    """Select the asset versions to approve or decline for release, one for each partition and recipient.
+
+    If several versions are eligible for the same partition and recipient, the newest is selected.
 
     Args:
         rows: The candidates. Each describes the release of one version of the asset to one recipient.
         version: A version ID prefix. If it isn't empty, only that version can be selected.
-        states: The release states that are eligible, such as `waiting`. The newest eligible version is selected.
+        states: The release states that make a version eligible, such as `waiting`.
 
     Raises:
         `ConfigError`: if no version matches, or if `version` is ambiguous.
@@ -88,7 +90,7 @@ def confirm_versions(at: SigningOptions, rows: Sequence[ReleaseEntry], question:
 
 
 def format_release_entry(row: ReleaseEntry) -> str:
-    """Format a release entry's asset name, adding its partition and version ID if it is for a single version."""
+    """Format what a release applies to: an asset name, plus a partition and version ID for a single version."""
     slot = "@".join(filter(None, (row["asset"] or "(asset unknown to this node)", row.get("partition"))))
     return f"{slot} {shorten_id(row['version'])}" if "version" in row else slot
 

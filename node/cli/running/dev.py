@@ -216,9 +216,9 @@ class _DevSession:
             raise typer.Exit(NEGATIVE)
 
     def _start_coalition(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
-        """Load the project, start the three nodes, and return a summary of the setup.
+        """Load the Dagster project, start the three nodes for `comity dev`, and return a summary of the setup.
 
-        If there is no project, have the nodes decide a sample step instead.
+        If there is no Dagster project, the nodes vote on a sample step instead.
         """
         from comity.node.coalition.coalition_file import read_coalition_file
         from comity.node.dev.coalition_setup import (

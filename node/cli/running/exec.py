@@ -1,7 +1,8 @@
-"""The `comity exec` command, which parses the options and intent file, prints the result, and sets the exit status.
+"""The `comity exec` command, which runs another program as a governed step.
 
-The `steps/exec` package governs the process itself. It needs no orchestrator, but produces the same decisions and
-lineage as an orchestrated step.
+This module parses the options and the intent file, prints the result, and sets the exit status. The `steps/exec`
+package runs the program and enforces the permit. `comity exec` needs no orchestrator, but produces the same decisions
+and lineage as an orchestrated step.
 """
 
 from __future__ import annotations
@@ -148,10 +149,10 @@ def _read_intent_file(
     ticket: Path | None,
     at: CommonOptions,
 ) -> TomlDocument:
-    """Read the intent file, and merge in the values from the command line.
+    """Read the intent file for `comity exec`, and merge in the values from the command line.
 
-    It is an error for the file to set a value that comes from the command line. The exception is `credential`, which
-    the command line can override.
+    Setting the same value in both places is an error. The exception is `credential`, for which the command line
+    overrides the file.
     """
     from comity.node.client import read_worker_access
     from comity.node.node_dir.private_files import read_file, read_toml
@@ -215,10 +216,12 @@ _SUCCESSFUL_OUTPUT_STATES: Final = frozenset({"promoted", "kept_apart", "taken_a
 
 
 def _was_blocked(report: ExecReport) -> bool:
-    """Check whether Comity blocked a `comity exec` command.
+    """Check whether Comity blocked the program that `comity exec` was asked to run.
 
-    Either Comity refused to start the command, or it blocked all of the outputs because of a column copied from an
-    input.
+    A program is blocked in either of these cases:
+
+    - Comity refused to start it.
+    - It ran, but Comity blocked all of its outputs because an output column was a copy of an input column.
     """
     return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
 

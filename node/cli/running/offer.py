@@ -1,7 +1,7 @@
 """The `comity offer` command, which offers a table for pooled queries or withdraws an offer.
 
-A site can also use the command to review its responses to queries, and to release aggregates that were withheld from
-them.
+A site can also use the command to review its responses to queries, and to release aggregates that those responses
+withheld.
 """
 
 from __future__ import annotations
@@ -320,9 +320,9 @@ def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
 
 
 def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> list[str]:
-    """List the restrictions that were lost when a table was offered again for pooled queries.
+    """List the restrictions that a new offer of a table for pooled queries drops, compared with the previous offer.
 
-    Each restriction is returned as the command-line option that set it in the previous offer.
+    Each restriction is returned as the command-line option that set it, such as `--min-group-size 10`.
     """
     options = [
         f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in current.approvals
@@ -367,9 +367,10 @@ def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
 
 
 def _resolve_offer_source(source: str) -> tuple[str, str]:
-    """Resolve the SOURCE argument of `comity offer` to a file path and an asset name, either of which may be empty.
+    """Resolve the SOURCE argument of `comity offer` to a `(file path, asset name)` pair. Either item may be empty.
 
-    A file that belongs to a governed asset is offered as that asset, so that the asset's rules still apply.
+    If SOURCE is a governed asset's data file, the asset's name is returned too, so that the asset's rules still apply
+    to the offer.
     """
     from comity.steps.storage.disk.asset_folder import read_materialization_record
 

@@ -228,9 +228,9 @@ def _hide_flag_metavars(command: Any) -> None:
 
 
 def _wrap_for_each_coalition(command: Callable[P, None]) -> Callable[P, None]:
-    """Wrap a read-only command so that it runs once per coalition if the choice of coalition is ambiguous.
+    """Wrap a read-only command to run once per coalition, if the node has several and the user didn't choose one.
 
-    With `--json`, the command is not repeated, so the user must choose a coalition.
+    With `--json`, the command is never repeated, so the user must choose a coalition.
     """
     function: Callable[..., None] = command
 

@@ -19,11 +19,11 @@ from comity.protocol.errors import ComityError, ConfigError, StoreError
 def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) -> None:
     """Run a CLI command once for each of the organization's active coalitions, and exit with the worst status.
 
-    The callback `command` receives the coalition's ID.
+    The callback `command` receives the coalition's ID. If a coalition is unavailable, or lacks the record that the
+    command looks up, the failure is reported and the next coalition is tried.
 
     Raises:
-        `ComityError`: if the command fails in every coalition, either because the record that it looks up isn't there
-            or because the coalition is unavailable.
+        `ComityError`: if every coalition fails in one of those two ways.
     """
     by_directory = list_all_coalitions(home)
     memberships = list(by_directory.values())

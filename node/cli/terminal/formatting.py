@@ -44,7 +44,10 @@ def format_time_to_minute(seconds: int) -> str:
 
 
 def shorten_asset_name(asset: str, own_member: str) -> str:
-    """Strip the domain `own_member` from an asset ID, unless the remainder would be ambiguous as a command argument."""
+    """Shorten an asset ID for display, by removing this organization's domain (`own_member`) from the start.
+
+    The ID is left unchanged if the shorter name would be ambiguous as a command argument.
+    """
     name = asset.removeprefix(f"{own_member}/")
     first = split_asset_name(escape_invisible(name))[0]
     return asset if "." in first or "*" in first else name
@@ -72,7 +75,10 @@ def format_code_statement(row: CodeStatement) -> str:
 
 
 def print_facts(out: Console, facts: list[RequestFact]) -> None:
-    """Print the labeled facts about a request as the web UI shows them, with quotes around user-supplied text."""
+    """Print the facts that an approver needs about an intent, with the same labels as in the web UI.
+
+    User-supplied text is enclosed in quotes.
+    """
 
     def quote_name(text: str) -> str:
         return shown if (shown := quote_if_needed(text)).startswith('"') else f'"{shown}"'

@@ -37,8 +37,8 @@ class RunningCommand:
     """The state of the current CLI invocation.
 
     Attributes:
-        names: the two candidates for the command's name: the first argument alone, and the first two arguments
-            together, such as `node` and `node status`.
+        names: the possible names of the running command. A name can have one or two words, so both readings are stored,
+            such as `node` and `node status`.
         home: the node directory that the command uses, once it has been resolved.
         warned: the unavailable coalitions that the user has already been warned about.
     """

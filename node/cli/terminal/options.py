@@ -274,10 +274,12 @@ class ListOptions(CommonOptions):
 
 
 def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
-    """Raise `ConfigError` if the output file `out` already exists.
+    """Raise `ConfigError` if a command's output file, `out`, already exists.
 
-    Overwriting is allowed if `force` is set. It is also allowed for the files in `others`, which the command modifies
-    anyway.
+    Overwriting is allowed in two cases:
+
+    - `force` is set.
+    - `out` is one of `others`, the files that the command modifies anyway.
     """
     if out is None or force or out.resolve() in {path.resolve() for path in others}:
         return

@@ -45,7 +45,10 @@ def format_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
 
 
 def _shrink_columns(widths: list[int], min_widths: list[int], group: list[int], available_width: int) -> None:
-    """Reduce `widths` in place, widest column first, until the columns in `group` fit in `available_width`."""
+    """Narrow a text table's columns, widest first, until they fit side by side in `available_width`.
+
+    `group` lists the indexes of the columns that must fit. The list of column widths, `widths`, is modified in place.
+    """
     excess = sum(widths[column] + _GAP for column in group) - _GAP - available_width
     for index in sorted(group, key=lambda column: -widths[column]):
         reduction = min(max(excess, 0), widths[index] - min_widths[index])
