@@ -341,8 +341,8 @@ class _AggregateBuilder:
         1. The rows in each of the query's groups.
         2. The rows that contribute to the aggregate. These are tested against similar aggregates.
 
-        One case differs: `count(x)`, where `x` is a column that queries can group by but can't sum. Only the rows where
-        `x` isn't null are then tested, as if they were the groups.
+        Two cases have only one set. For `count(*)`, it is the query's groups. For `count(x)`, where `x` is a column
+        that queries can group by but can't sum, the rows where `x` isn't null are tested as if they were the groups.
 
         This method also withholds sums that would reveal individual values.
         """

@@ -45,9 +45,10 @@ def describe_risks(table: SiteTable, min_group_size: int, excluded: Collection[s
 
 
 def _has_small_group(table: SiteTable, column: Column, min_group_size: int) -> bool:
-    """Check whether grouping by a column would produce a group with fewer people than the minimum group size.
+    """Check whether a category column has a value that fewer people than the minimum group size share.
 
-    For a quantity such as age, only two groups are considered: the rows that have a value, and those that don't.
+    For a quantity that queries can sum, such as age, only two groups are considered: the rows that have a value, and
+    those that don't. A non-text column isn't reported if most of its rows have rare values.
     """
     measure, name = table.measures.get(column.name), quote_identifier(column.name)
     is_category = measure is not None and measure.is_category

@@ -216,8 +216,8 @@ class SpanBuilder:
     def update_span(self) -> _SpanState:
         """Return the span (all linear combinations) of the released aggregates, updating the cache if it is stale.
 
-        The returned span always passes the check that its aggregates can't isolate a few people. If necessary, people
-        who are already exposed are left out of that check.
+        Unless the span has reached its size limit, it passes the check that its aggregates can't isolate a few people.
+        If necessary, people who are already exposed are left out of that check.
         """
         state, drafted = (
             self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0),

@@ -264,7 +264,8 @@ class SpanExtension:
     def find_exposed_persons(self) -> Array:
         """Return the people whom a combination of the aggregates might isolate, starting with those most at risk.
 
-        The result is empty if no combination can isolate fewer people than the minimum group size.
+        The result is empty if the check proves that no combination can isolate fewer people than the minimum group
+        size. The check is conservative, so the people that it returns can't necessarily be isolated.
         """
         merged = pd.factorize(self._merged)[0]
         if self._isolation.is_safe(merged, self._diagonal, partial(self._compute_projection, self._rank)):

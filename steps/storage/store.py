@@ -65,7 +65,7 @@ class Store(ABC):
         `name` is the asset's full ID.
 
         Raises:
-            `ConfigError`: if the store has no shared files from that partner.
+            `ConfigError`: if the store has no location to read that partner's files from.
         """
 
     def has_location_for(self, name: str) -> bool:

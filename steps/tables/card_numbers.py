@@ -1,7 +1,7 @@
 """Counts the payment card numbers in a column.
 
 A card number is recognized by its Luhn checksum, but one in ten random numbers has a valid checksum too. Matches
-therefore count only if they make up a large enough share of all the column's numbers that are as long as a card number.
+therefore count only if they make up a large enough share of the column's numbers with a similar length and grouping.
 """
 
 from __future__ import annotations

@@ -201,7 +201,7 @@ def classify_contact_value(text: str) -> ContactKind | None:
 
 
 def find_majority_contact_kind(texts: Any) -> ContactKind | None:
-    """Return the kind of contact data, such as email addresses, that most of the strings in `texts` contain.
+    """Return the kind of contact data, such as email addresses, that the strings in `texts` typically are.
 
     Only a sample of the strings is classified. The result is `None` unless at least half of the sample is of one kind.
     """

@@ -330,8 +330,8 @@ def serialize_table_to_csv(table: Any) -> bytes:
 def read_typed_frame(data: bytes) -> Any:
     """Read a CSV file into a pandas DataFrame, using the file's quotes as hints about the column types.
 
-    Quoted cells are text. A column name with unnecessary quotes marks a column of times or exact decimals. All other
-    types are inferred. This function raises the same errors as `read_csv_strings`.
+    Quoted cells are text, unless the file quotes every cell. A column name with unnecessary quotes marks a column of
+    times or exact decimals. All other types are inferred. This function raises the same errors as `read_csv_strings`.
     """
     names = read_csv_header(data)
     frame = _read_with_inferred_types(data, names)
