@@ -269,7 +269,7 @@ def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
     is lost in that conversion in two cases:
 
     - The field equals its default. It should have been omitted, so it is rejected.
-    - The schema doesn't define the field. It is accepted, unless the data lists it as `critical`.
+    - The schema doesn't define the field. It is accepted, unless it is empty or the data lists it as `critical`.
     """
     if _is_map(round_tripped) and _is_map(value):
         for key in value:

@@ -72,7 +72,8 @@ class BodyReference(CanonicalStruct, frozen=True):
 class Header(CanonicalStruct, frozen=True):
     """The signed part of a record. The header has the same schema for every record kind.
 
-    The rest of the record, its body, can be erased later, so anything that must survive erasure is in the header.
+    For some kinds, the record's body can be erased later. Anything that must survive erasure, such as `outcome` and
+    `governance`, is therefore in the header.
 
     Attributes:
         member: the organization that authored the record.

@@ -20,7 +20,7 @@ Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"
 
 @dataclass(frozen=True, slots=True)
 class VerifiedRecord(DecodedRecord[B_co]):
-    """A record whose signature has been verified, and whose signing key is known to belong to the authoring member.
+    """A record whose signature has been verified against a key that the authoring member is responsible for.
 
     The signing key may be the member's organization key. Otherwise, it is authorized by a chain of records that leads
     back to an organization key.

@@ -214,12 +214,9 @@ def _require_changes_applied(
 
     Row filters aren't tested if Comity itself has just filtered all of the rows.
 
-    A filter can't be tested if the column that it reads has been withheld or masked. What happens then depends on the
-    table:
-
-    - If all rows are from this run, the filter is skipped.
-    - If the table retains rows from earlier runs, the table is rejected, because Comity didn't filter those rows under
-      this permit.
+    A filter can't be tested if the column that it reads has been withheld or masked. Such a filter is normally
+    skipped. The exception is a store that retains rows from earlier runs (the `RowOrigin` is `older`). The table is
+    then rejected, because Comity didn't filter those rows under this permit.
     """
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     replaced = find_replaced_columns(allowed, permitted)
@@ -280,8 +277,8 @@ def _require_minimum_group_sizes(
     - If a grouping column is withheld, rows are grouped by the other grouping columns.
     - If people's IDs are withheld or masked, rows are counted instead of people.
 
-    The exact check didn't cover rows that are retained from earlier runs. A table with such rows must therefore contain
-    every grouping column and the unmasked IDs.
+    The exact check didn't cover rows that are retained from earlier runs. A table whose `RowOrigin` is `older` must
+    therefore contain every grouping column and the unmasked IDs.
     """
     unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
     for obligation in resolve_count_obligations(result.names, permitted):

@@ -1,6 +1,6 @@
 """Matches the column names in a permit to those of a table, and rejects a table that lacks a required column.
 
-All enforcement code matches names through this module, which follows two rules:
+The database engines and the permit checks share this module, which follows two rules:
 
 - When a permit allows a column, the name must match exactly. The exception is a table in a database, which may change
   the case of names. For such a table, a difference in case is accepted if the match is unambiguous.
