@@ -172,7 +172,8 @@ class StepExports:
     def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
         """Warn if an asset's location suggests that it is an export, but the policy doesn't treat it as one.
 
-        The warning applies only under a closed policy. It is skipped if a policy entry covers the asset specifically.
+        The warning applies only under a closed policy. It is skipped if the asset's policy entry has a path without
+        wildcards, or a path pattern that itself suggests an export.
         """
         if not reason or output.export is not None or not self.is_closed:
             return

@@ -505,8 +505,8 @@ class StepLifecycle:
         under the new permit.
 
         Raises:
-            `StepError`: if the new permit allows an additional column or drops an obligation, or if it has different
-                outputs, a different directory, or a different execution mode.
+            `StepError`: if no new permit is granted. Also if the new permit allows an additional column, drops an
+                obligation, or has different outputs, a different directory, or a different execution mode.
         """
         unrecorded = {
             slot: started.permitted
