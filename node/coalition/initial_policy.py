@@ -571,8 +571,8 @@ def _list_folder_paths(written: Collection[str], external: Collection[str]) -> I
     There is one pattern for each folder that looks like it contains exports, and one for each top-level folder. No
     pattern matches an asset in `external`, which lists the assets that the project only reads.
 
-    A subfolder that doesn't look like it contains exports gets no pattern of its own. This way, if the user changes the
-    parent folder's data class to `outgoing`, the change covers the subfolder too.
+    If a folder has a pattern that covers its subfolders, a subfolder gets its own pattern only if it looks like it
+    contains exports. This way, changing the folder's data class to `outgoing` covers the other subfolders too.
     """
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}

@@ -112,8 +112,8 @@ class AssetProtections:
     Attributes:
         dropped: the column classes that the policy's rules always drop.
         obligations: the obligations that always apply. An obligation that replaces values appears once per column.
-        conditional: the `forbid` rules that apply only in some cases. Maps each rule's content, as JSON, to the rule's
-            ID.
+        conditional: the `forbid` rules that apply only in some cases, or that refuse or defer a step instead of
+            restricting it. Maps each rule's content, as JSON, to the rule's ID.
         rules_by_class: maps each column class to the IDs of all `forbid` rules that can apply to a column of that
             class.
     """

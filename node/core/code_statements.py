@@ -40,7 +40,7 @@ def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
 def _build_statement_index_key(assets: str) -> bytes:
     """Build the key under which the store indexes the code reviews and authorship records for an asset pattern.
 
-    The other keys in the same index are IDs taken from record headers. This key is deliberately longer than any such
+    The same index also has keys that are IDs taken from record headers. This key is deliberately longer than any such
     ID. Otherwise, an audit report could mistake the index entry for a sign that someone tampered with the store.
     """
     return b"code" + sha256(f"statements about code {assets}".encode())

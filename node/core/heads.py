@@ -97,7 +97,7 @@ def list_effective_heads(
 
     - A step in a preview sees the preview's own versions. For partitions that the preview has not written, the step
       sees the production version.
-    - A step in a trial execution mode, such as a sampled run, sees the newer of two versions: the latest one written in
+    - A step in a dry run, a sampled run, or an isolated run sees the newer of two versions: the latest one written in
       that mode, and the latest one in production (see `comity.protocol.decision_inputs.execution_modes`).
     """
     newest = {head.partition: head for head in list_environment_heads(core, asset, partition, PRODUCTION)}
@@ -166,7 +166,7 @@ def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, re
     """Return the IDs of the versions that precede an asset's next write in an environment, keyed by partition.
 
     The write's intent lists these IDs in its `previous` fields. Normally, they are the environment's latest versions,
-    which the write replaces. For a trial execution mode, such as a sampled run, they are the latest production
+    which the write replaces. For a dry run, a sampled run, or an isolated run, they are the latest production
     versions, which the write doesn't replace.
     """
     target_realm = PRODUCTION if realm in ISOLATED_ENVIRONMENTS else realm

@@ -119,8 +119,9 @@ def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
 def list_recognized_source_cores(core: C) -> list[C]:
     """List the node's other coalitions from which a given coalition accepts vouchers.
 
-    Each coalition is represented by its core, the object that manages its records. Coalitions that this organization
-    has left are omitted. The list is empty if the organization has left the given coalition.
+    Each coalition is represented by its core, the object that manages its records. A coalition is omitted if this
+    organization has left it, or if a successor has replaced it. The list is empty if either is true of the given
+    coalition.
     """
     recognized, cores = get_active_recognitions(core), core.coalitions
     other_cores = (
@@ -235,8 +236,8 @@ def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[Materializ
 def load_stored_vouchers(core: BaseCore) -> None:
     """Load the vouchers that may still be valid from the store into memory.
 
-    The query loads vouchers up to twice as old as a voucher's lifetime. The margin is needed because the query filters
-    on the timestamp in each record's header, which is not always the time at which the quorum signed the voucher.
+    The query loads vouchers up to twice as old as a voucher's lifetime. It leaves this margin because it filters on
+    the timestamp in each record's header, which can be later than the time at which the quorum signed the voucher.
     """
     for member in core.record_set.epoch.members:
         core.record_set.admit(

@@ -34,7 +34,7 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
         hint: advice for the user, if neither the policy nor the cause's help page explains what to do.
         partitions: the total number of partitions that were materialized across all runs.
         since: when this outcome was first seen, as a Unix timestamp in seconds.
-        noted: the exact time of the latest run. All outcomes from one run have the same value.
+        noted: the exact time of the latest run. All of an asset's outcomes from one run have the same value.
         state: the owners, classes, and restrictions that the asset would have had, in encoded form.
         policy: the digest of the policies that the step was evaluated against (see `compute_active_policy_digest`).
         own_store: whether the project saves the asset with its own storage code. In that case, a table that already

@@ -51,7 +51,7 @@ def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
 
 
 def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) -> bool:
-    """Check whether a salt is needed for the digest of data that a step uses but doesn't store, such as an extract.
+    """Check whether a salt is needed for the digest of data that a step writes and then discards, such as an extract.
 
     A salt is needed if the step's output or any of its inputs has a salted digest. Otherwise, someone could use the
     unsalted digest to confirm a guess about the content of that output or input.
