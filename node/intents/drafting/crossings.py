@@ -347,7 +347,7 @@ def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
 def _iter_vouchable_entries(
     core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
 ) -> Iterator[bytes]:
-    """Yield the hash that a voucher would list for each input that comes from another coalition.
+    """Yield the hash that a voucher would list for each input from a coalition whose vouchers are accepted.
 
     An input is skipped if this node would itself refuse to sign a voucher for it. The reason is then stored in
     `core.voucher_state`.
@@ -458,7 +458,7 @@ def _build_crossing(
     """Build the description (`Crossing`) that an intent gives of an input from another coalition.
 
     The description is specific to one output. Column classes are included only for the columns that this output can
-    contain.
+    contain, except that any column classes stated in a voucher are always included.
     """
     governance, declared = require_governance(core), collect_output_columns(core, output_specs)
     classified: ColumnsByLabel = defaultdict(set)

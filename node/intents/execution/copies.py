@@ -191,8 +191,8 @@ def _refuse_copy(
 def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
     """Publish a record stating that a version is waiting for approval before a partner may receive it.
 
-    The record lets the partner's steps keep reading the previous version in the meantime. It is written in every
-    coalition whose policy requires approval of each version (`each_version`). It is also written in the partner's
+    The record lets the partner's steps keep reading the last copy that they received in the meantime. It is written in
+    every coalition whose policy requires approval of each version (`each_version`). It is also written in the partner's
     coalition, even if that coalition has no such requirement.
     """
     receiver = request.receiver

@@ -121,7 +121,7 @@ def _iter_changed_view_sources(
 def _resolve_expected_version(
     core: CoalitionCore, request: ReadRequest, asset: str, sidecar_version: bytes | None
 ) -> dict[CoalitionCore, bytes]:
-    """Determine which version of an input a reader is supposed to read, and return its ID in each coalition.
+    """Return the ID of the input version that a reader must read, in each coalition that has a record of it.
 
     The version depends on the reader:
 

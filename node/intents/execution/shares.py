@@ -287,7 +287,7 @@ def offer_new_versions(
 ) -> list[CodedReason]:
     """Offer a shared asset's new versions to partners, and return the causes that block any downloads.
 
-    If the policy requires approval of each version, every version is checked, and unapproved ones are recorded as
+    Every version that needs its own release (see `_needs_release`) is checked, and unapproved ones are recorded as
     waiting. Otherwise, only the first version is checked. This saves time, because versions from one step are usually
     blocked for the same reasons.
     """
