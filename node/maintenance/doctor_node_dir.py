@@ -451,8 +451,8 @@ def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
     The check warns in these cases:
 
     - A policy entry can never match an asset.
-    - A policy names an observer that isn't a member. An observer is an organization that may report failed checks on
-      other members' assets.
+    - A policy names an observer that isn't a member. An observer is an organization whose failed checks also count
+      against other members' assets.
     - A policy requires sealing, but this node is unable to seal data.
     """
     if context.file is None:

@@ -46,9 +46,10 @@ class UnsignedEpoch:
         return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
     def to_error(self, path: Path, suffix: str = "") -> VerificationError:
-        """Build the error saying that `comity coalition join` did nothing because this epoch lacks signatures.
+        """Build the error saying that a coalition file was not joined because this epoch lacks signatures.
 
-        Use this when this unsigned epoch is the only new content in the file that the user passed.
+        Use this if the file has no signed epoch that is new to the node, or none that lists the organization as a
+        member.
         """
         return VerificationError(
             "epoch_unsigned", f"{path}: {self}. Nothing was changed{suffix}. {self.next_steps}"

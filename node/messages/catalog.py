@@ -50,7 +50,7 @@ class CatalogEntry:
         who: Who can fix the problem.
         how: How to fix the problem.
         commands: Commands that help with the fix, with uppercase placeholders.
-        deed: For a `need` code, a one-line instruction for unblocking the step, with parameters in braces.
+        deed: A one-line instruction for unblocking the step, with parameters in braces. Used mainly for `need` codes.
         related: Related codes from any category.
         example: Example values for the parameters in the message template.
         optional: The parameters that aren't always present.

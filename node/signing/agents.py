@@ -171,10 +171,10 @@ class AgentController:
         return signed
 
     def _validate_limits(self, limits: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
-        """Check that the new limits requested for an agent don't exceed what its existing credentials allow.
+        """Check the new limits requested for an agent against what its existing credentials allow.
 
-        Each requested asset pattern, purpose, and numeric limit must be allowed by at least one credential. Return the
-        limits with their asset patterns fully qualified.
+        Each requested purpose and numeric limit must be allowed by at least one credential. An asset pattern only has
+        to be partly allowed. Return the limits with their asset patterns fully qualified.
         """
         member, domains = rows[0]["member"], self.signing.read_member_domains()
         reads = [

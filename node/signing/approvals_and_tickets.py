@@ -65,8 +65,8 @@ def build_intent_for_display(
 ) -> IntentDetails:
     """Return the details of an intent to show to an approver.
 
-    Every field that is in the intent's signed record is taken from that record. The remaining fields come from
-    `details`, the node's description of the intent.
+    The ID, member, time, environment, requester, purpose, body, and digest are taken from the intent's signed record.
+    The remaining fields, including `run` and `assets`, come from `details`, the node's description of the intent.
 
     Args:
         said: an alias for `details`, for programs written before Comity 0.4.0.
