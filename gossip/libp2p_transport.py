@@ -128,8 +128,7 @@ _log = logging.getLogger(__name__)
 class _DuplicateKeyDetector:
     """Detects that two nodes use the same key, by noticing when they repeatedly replace each other's streams.
 
-    A node with a unique key never replaces an open stream, because it opens a new stream only after giving up the
-    previous one.
+    A node with a unique key never does this, because it opens a new stream only after giving up the previous one.
     """
 
     def __init__(self) -> None:
@@ -561,9 +560,10 @@ class Libp2pTransport:
                 )
 
     async def serve_request_stream(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
-        """Handle the requests on a stream that a peer opened, and stop serving that peer's previous stream.
+        """Handle the requests on a stream that a peer opened, and stop serving the stream that it replaces.
 
-        Only the newest stream is served, because a peer opens a new stream only after giving up the previous stream.
+        Only the peer's newest direct stream and newest relayed stream are served, because a peer opens a new stream
+        only after giving up the previous stream of the same kind.
         """
         peer_state = self._by_id.get(peer_id)
         if peer_state is None:

@@ -280,7 +280,7 @@ def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str
 def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
     """Return an intent's status, and request a new vote if its permit is stale.
 
-    A permit is stale if it has expired, or if this node would now vote differently.
+    A permit is stale if it has expired or can no longer be used, or if this node would now vote differently.
     """
     response, is_stale = decisions.resolve_step_decision(core, intent), False
     if response.outcome not in PERMITTED_OUTCOMES:

@@ -131,8 +131,8 @@ def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[b
 def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) -> bool:
     """Check whether a stored materialization record is missing from the node's index of latest versions.
 
-    This is the case if the record is newer than every version in the index. It happens when the node received the
-    record only as part of another member's vote request.
+    This is the case if the record is newer than every indexed version of the same partition. It happens when the node
+    received the record only as part of another member's vote request.
     """
     version = try_decode_record(record, MaterializationRecord)
     if version is None:
