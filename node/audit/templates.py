@@ -16,7 +16,7 @@ from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One requirement of a law or a review, in an audit report template.
 
-    The report's HTML page shows each requirement together with counts of the relevant report rows.
+    The report's HTML page shows each requirement. If `by` is set, the page also shows counts of the relevant rows.
 
     Attributes:
         at: where the requirement appears in the source document.

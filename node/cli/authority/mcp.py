@@ -1,7 +1,7 @@
 """Implements `comity mcp`, which starts the MCP server for an agent.
 
-The command loads the agent's key, and reads the node's address and an API token from the agent's `.env` file. It then
-starts the server in `comity.node.cli.authority.mcp_server`.
+The command loads the agent's key, and finds the node's address and an API token, normally in the agent's `.env` file.
+It then starts the server in `comity.node.cli.authority.mcp_server`.
 """
 
 from __future__ import annotations

@@ -435,8 +435,8 @@ def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
     """Print a warning if an epoch was drafted so long ago that activating it will make recent outputs unusable.
 
     Until a draft takes effect, steps keep writing outputs under the previous epoch. Afterward, partners accept those
-    outputs as inputs only if they were written within a time limit of the draft's creation. The new epoch's policy
-    engine sets that limit. A coalition's first epoch needs no warning, because no outputs precede it.
+    outputs as inputs unless they were written too long after the draft was created. The new epoch's policy engine sets
+    that time limit. A coalition's first epoch needs no warning, because no outputs precede it.
 
     Spec: docs/spec/lineage.md section 3, row 4a.
     """
