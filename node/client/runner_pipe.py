@@ -1,7 +1,7 @@
 """Starts the runner, a subprocess that reads table data for the node, and defines the jobs that it receives.
 
 The node sends jobs to the runner over a pipe. The runner executes agents' queries, previews versions for approvers, and
-processes the tables that are offered for pooled queries. Its code is in `steps/agent_queries`.
+processes the tables that are offered for pooled queries. Its code is in `steps/agent_queries` and `steps/pooling`.
 
 The runner in turn executes SQL statements in a sandbox subprocess, to which it also sends jobs over a pipe.
 """
@@ -47,7 +47,7 @@ POLL_INTERVAL_S: Final = 0.02
 class RunnerSettings(msgspec.Struct, frozen=True):
     """The settings for the runner, which is the subprocess that executes a node's queries.
 
-    The values come from the `[agents]` section of the node's settings, with all paths made absolute. `folder` is the
+    Most values come from the `[agents]` section of the node's settings, and all paths are absolute. `folder` is the
     directory for extracts, and exists only as long as the runner does.
     """
 

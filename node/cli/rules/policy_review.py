@@ -307,7 +307,8 @@ def _group_undecided_by_coalition(
 ) -> dict[str, list[str]]:
     """Return the closed exports that still have undecided columns in the node's other coalitions, by coalition name.
 
-    A column is undecided if that coalition's active policy neither allows nor withholds it.
+    A column is undecided if that coalition's active policy doesn't list the column, or keeps it even though it is
+    personal.
     """
     undecided = defaultdict[str, list[str]](list)
     for coalition, export in other_coalitions:

@@ -151,8 +151,8 @@ def _read_intent_file(
 ) -> TomlDocument:
     """Read the intent file for `comity exec`, and merge in the values from the command line.
 
-    Setting the same value in both places is an error. The exception is `credential`, for which the command line
-    overrides the file.
+    The file must not set a value that the command line supplies, even one that comes from an option's default. The
+    exception is `credential`, for which the command line overrides the file.
     """
     from comity.node.client import read_worker_access
     from comity.node.node_dir.private_files import read_file, read_toml

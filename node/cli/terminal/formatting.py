@@ -75,7 +75,7 @@ def format_code_statement(row: CodeStatement) -> str:
 
 
 def print_facts(out: Console, facts: list[RequestFact]) -> None:
-    """Print the facts that an approver needs about an intent, with the same labels as in the web UI.
+    """Print the facts that an approver needs about an intent or a version, with the same labels as in the web UI.
 
     User-supplied text is enclosed in quotes.
     """
