@@ -90,9 +90,10 @@ class _ExistingVersion:
     """The version's table in a database or Spark, which is checked and hashed once there is a permit."""
 
     def to_output_spec(self) -> OutputSpec:
-        """Describe this version as an output of the adoption intent.
+        """Describe this version as an output of the intent that `comity adopt` submits.
 
-        A lake or database table is marked as retaining rows, so that compacted or modified rows keep their classes.
+        For a Delta, Iceberg, or database table, the description states that the table retains rows from earlier
+        versions. Those rows then keep their classes, even if they were compacted or modified.
         """
         return OutputSpec(
             self.asset,
@@ -105,7 +106,10 @@ class _ExistingVersion:
 def _measure_managed_content(
     manager: dg.IOManager, context: dg.InputContext
 ) -> MeasuredVersion | LakePartition:
-    """Measure the content that an IO manager stores for an input, instead of returning the input's value."""
+    """Hash the data that an IO manager stores for an input.
+
+    This is called in place of loading the input, so it returns the digest and table shape instead of the input's value.
+    """
     if (lake := LakePartition.from_io_manager(manager, context)) is not None:
         return lake
     if isinstance(manager, VerifyingIOManager):
@@ -317,9 +321,11 @@ def _iter_existing_versions(
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
     """Yield the existing version of each of an asset's partitions that has data.
 
-    If some partitions have no data, finish with a single `SkippedAsset` that counts them. A read error counts as
-    missing data if the project materializes the asset. For an external asset, a read error results in a version without
-    a digest.
+    If some partitions have no data, finish with a single `SkippedAsset` that counts them. The effect of an error while
+    reading a partition depends on the asset:
+
+    - If the project materializes the asset, the partition counts as having no data.
+    - If the asset is external, the partition is yielded as a version without a digest.
     """
     missing, reason = 0, ""
     for partition in partitions:
@@ -404,12 +410,12 @@ def _require_adoptable(
 ) -> tuple[PermittedOutput, MeasuredVersion]:
     """Check that a version can be adopted, and return its part of the permit and the content metadata to record.
 
-    The column names in the metadata are already in the form that the record uses. The rows of a Delta or Iceberg table
-    aren't checked here, because the caller checks them later.
+    The column names in that metadata can be written to the materialization record without further conversion. The rows
+    of a Delta or Iceberg table aren't checked here, because the caller checks them later.
 
     Raises:
-        _NotAdoptableError: if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that the
-            node requires.
+        _NotAdoptableError: if the version is not permitted, is sealed, or contains more than its permit allows. Also
+            raised if the version has no digest and the node requires one.
     """
     response, output = lifecycle.response, lifecycle.find_output(version.asset, version.partition)
     if response.outcome == "ungoverned":

@@ -37,7 +37,11 @@ class ExportSettings:
     def is_replaced(
         self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()
     ) -> bool:
-        """Check whether the export replaces (masks) a column: by name, by class, or as a copy of a replaced column."""
+        """Check whether an export replaces a column's values, for example by masking them.
+
+        The export's settings may select the column by name or by class. A copy of a column that they select by name is
+        replaced too.
+        """
         if fold_case(column) in self.replaced:
             return True
         if any(name in classes for name in self.export.replaced_classes):
@@ -46,7 +50,11 @@ class ExportSettings:
         return any(fold_case(source) in self.replaced for note in own_notes for source in note.copy_of)
 
     def is_exempt_from_scan(self, column: str) -> bool:
-        """Check whether the export declares a column `plain` or `personal`, so that its values needn't be scanned."""
+        """Check whether a column is exempt from the scan of an export's values for PII.
+
+        A column is exempt if the export's settings mark it as not personal (`plain`), or explicitly allow it as
+        personal data.
+        """
         return fold_case(column) in self.plain or fold_case(column) in self.personal
 
     def allows_classified_column(

@@ -127,16 +127,16 @@ def _lint_unpermitted_actions(parsed_rules: tuple[ParsedRule, ...]) -> Iterator[
 def _lint_bypassable_column_rules(
     parsed_rules: ParsedRules, assumptions: _LintAssumptions
 ) -> Iterator[LintProblem]:
-    """Warn about the first rule that restricts columns but that an output could bypass by declaring no columns.
+    """Warn about the first column rule that an output could bypass by not declaring its columns.
 
-    Such a bypass is impossible if the policy assigns classes to the asset's columns, because the output is then
-    refused. A warning is therefore about an asset that the rule applies to and that has no classified columns. It is
-    issued in either of these cases:
+    A bypass is possible only if the asset's policy entry assigns no column classes, because the output is otherwise
+    refused. A rule that applies to such an entry gets the warning in either of these cases:
 
     - The rule applies to only some of the policy's entries.
-    - None of the entries that the rule applies to has classified columns.
+    - None of the entries that the rule applies to assigns column classes.
 
-    There is no warning if a `materialize` rule checks the number of columns, because that rule can refuse the output.
+    There is no warning if some rule on the `materialize` action reads `context.columns`, the number of declared
+    columns. That rule can refuse an output that declares none.
     """
     rules, positions = parsed_rules.rules, parsed_rules.positions
     is_checked = any(
@@ -179,8 +179,8 @@ def _lint_all_columns_withheld(
 ) -> Iterator[LintProblem]:
     """Warn if a policy's rules together withhold every column of an asset.
 
-    The warning is placed at the last of those rules. A rule counts only if it withholds its column in every possible
-    request. Rules without conditions are skipped, because a separate check warns about them.
+    The warning is placed at the last of those rules. A column counts as withheld only if some rule withholds it in
+    every possible request. Rules without conditions are skipped, because a separate check warns about them.
     """
     premises, purpose_columns = assumptions.published["include"], assumptions.names.named_columns
     rules = [
@@ -278,8 +278,8 @@ class _RuleLinter:
     def _check_satisfiable(self) -> None:
         """Warn if no request can match the rule.
 
-        The check also uses the classes that the policy assigns to assets and columns, unless the rule already has a
-        warning about an unknown name.
+        The rule is checked against all possible requests, and then against those that the policy's asset and column
+        classes allow. The second check is skipped if the rule already has a warning about an unknown name.
         """
         actions, effect = self._parsed_rule.rule.actions, self._parsed_rule.statement.effect
 
@@ -337,7 +337,11 @@ class _RuleLinter:
                 self._check_approval_class(name, values["needs"])
 
     def _check_review(self, need: Need, needs: Token) -> None:
-        """Warn if a code review requirement refers to an unknown name, or if no review could unblock the rule."""
+        """Warn about mistakes in a rule that defers a step until its code is reviewed.
+
+        The review requirement may refer to an unknown name. The rule's conditions may also never check for reviews, in
+        which case the step would be deferred forever.
+        """
         kinds: Mapping[str, NameKind] = {"class": "authority class", "member": "organization"}
         for name, value in need.parameters.items():
             if name in kinds:
@@ -353,7 +357,11 @@ class _RuleLinter:
             self._warn(needs, "need_without_effect", message, hint)
 
     def _check_approval_class(self, name: str, needs: Token) -> None:
-        """Warn if a rule waits for an approval from one authority class but checks only for other classes."""
+        """Warn if a rule asks for an approval that its own conditions would ignore.
+
+        This happens if the rule's `@needs` annotation specifies one authority class, but its conditions look for
+        approvals only from other classes.
+        """
         bodies = [condition["body"] for condition in self._parsed_rule.policy["conditions"]]
         references = [
             reference
@@ -434,7 +442,10 @@ class _RuleLinter:
                         )
 
     def _check_name(self, reference: _NameReference) -> bool:
-        """Warn if a referenced name is unknown or invalid, and return whether it is invalid and so can never match."""
+        """Warn if a name in a rule, such as a class, is unknown or invalid.
+
+        Return `True` only for an invalid name, because such a name can never match.
+        """
         text, kinds = reference.text, reference.kinds
         if any(is_valid_name(kind, text) and self._names.has_name(kind, text) for kind in kinds):
             return False

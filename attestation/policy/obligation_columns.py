@@ -42,11 +42,12 @@ class ColumnWithClasses(Protocol):
 def attach_obligation_columns(
     obligation: Obligation, declared: Sequence[ColumnWithClasses], undeclared: Sequence[ColumnWithClasses]
 ) -> list[Obligation]:
-    """Expand an obligation on a column class into obligations that list the declared columns of that class.
+    """Expand an obligation that targets a column class into obligations that list that class's columns by name.
 
-    If the output's columns aren't known, the obligation is returned unchanged, and the running step finds the columns
-    of that class in its table. A row filter is also returned unchanged if no column has the class. Such a filter lets
-    no rows through.
+    The obligation is returned unchanged in two cases:
+
+    - The output's columns aren't known. The running step then finds the columns of that class in its table.
+    - The obligation is a row filter, and no column has the class. Such a filter lets no rows through.
     """
     target_class = obligation.parameters.get("class")
 

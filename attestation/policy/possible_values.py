@@ -67,14 +67,14 @@ class IntegerDomain:
 
 @dataclass(frozen=True, slots=True)
 class TextDomain:
-    """The possible values of a string attribute.
+    """The possible values of a string attribute in a Cedar rule, as tracked by the linter.
 
     Attributes:
         only: the possible strings, or `None` if they can't be enumerated.
         excluded: the strings that are ruled out.
-        shapes: patterns of which at least one matches the string, or `None` if nothing is known.
-        like: patterns that all match the string.
-        excluded_patterns: asset patterns that don't match the string.
+        shapes: glob patterns, at least one of which the string must match, or `None` if nothing is known.
+        like: glob patterns, all of which the string must match.
+        excluded_patterns: asset patterns that the string must not match.
     """
 
     kind: NameKind

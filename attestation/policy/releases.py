@@ -33,9 +33,9 @@ class ReleaseTerms:
 def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
     """Return the terms on which `policies` allow `member` to get a copy of a version.
 
-    `state` is the version's recorded metadata, which includes its data classes. Each policy that defines releases must
-    release every one of those classes to the member. For each class, the first matching release applies. Data without a
-    class matches no release.
+    `state` is the version's recorded metadata, which includes its data classes. If a policy has any release settings,
+    they must allow the member to get every one of those classes. For each class, the first matching setting applies. No
+    setting matches data that has no class.
     """
     return get_release_terms_for_classes(policies, state.data_classes, member)
 

@@ -292,9 +292,9 @@ class _RuleParser:
         self.problems: list[tuple[Any, str, str, str]] = []
 
     def parse_and_validate(self, ids: set[str]) -> ParsedRule | None:
-        """Return the parsed rule, or `None` if it has a syntax error or template slots.
+        """Return the parsed rule, or `None` if it has a syntax error or is a Cedar template, which isn't supported.
 
-        The rule's ID is added to `ids`, and any problems are added to `self.problems`.
+        The rule's ID is added to `ids`, the set of IDs in use. Any problems are added to `self.problems`.
         """
         statement = self._statement
         parsed = call_engine(lambda: parse_rule(statement.text))
@@ -349,9 +349,10 @@ def _get_scope_actions(scope: dict[str, Any]) -> tuple[Action, ...]:
 
 
 def _is_unconditional(policy: dict[str, Any]) -> bool:
-    """Check whether a rule matches every request for its actions.
+    """Check whether a Cedar rule matches every request for the actions that it applies to.
 
-    An `is` test alone excludes no request, because each action has only one principal type and one resource type.
+    A bare type test in the rule's scope, such as `resource is Asset`, doesn't count as a condition. Each action has
+    only one principal type and one resource type, so such a test excludes no request.
     """
     scopes = (policy["principal"], policy["resource"])
     return not policy["conditions"] and all(s["op"] in ("All", "is") and "in" not in s for s in scopes)

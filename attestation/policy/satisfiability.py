@@ -59,8 +59,8 @@ _BOOLEAN_ATTRIBUTES: Final = (
 class RequestAssumptions:
     """What the linter assumes about a request when it checks whether a rule can ever match.
 
-    The assumptions are the request's action, and the names that policies publish, such as classes and purposes. An
-    attribute is limited to the published names only if no other policy can add more of them.
+    The linter fixes the request's action. It also assumes that attributes such as classes and purposes have only the
+    values that the known policies define, unless another policy could define more.
     """
 
     action: Action
@@ -68,10 +68,10 @@ class RequestAssumptions:
 
     @cached_property
     def initial_states(self) -> tuple[DomainState, ...]:
-        """The possible attribute values from which the analysis of a rule starts, for each group of assets.
+        """The values that a request's attributes can have before any condition of a rule is applied.
 
-        The first item covers the assets that no policy entry matches. It is followed by one item for each policy entry.
-        If the entries aren't known, a single item covers all assets.
+        These values depend on the asset. The first item is for assets that no policy entry matches, and it is followed
+        by one item for each policy entry. If the entries aren't known, a single item covers all assets.
         """
         rules = self.names.assets
         if rules is None:
@@ -95,7 +95,7 @@ class RequestAssumptions:
 
     @cached_property
     def _inheritable_column_classes(self) -> frozenset[str]:
-        """The classes that a column of any asset may have: the empty class, and classes inherited from an input."""
+        """The classes that any column could inherit from an input, plus the empty string, which means no class."""
         listed = {
             column.column_class for rule in self.names.assets or () for column in rule.list_column_classes()
         }

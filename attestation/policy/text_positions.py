@@ -100,7 +100,10 @@ def _split_scope_and_condition_tokens(
 
 
 def _has_own_token(part: Expression) -> bool:
-    """Check whether a subexpression corresponds to a single token that can be identified in the source text."""
+    """Check whether part of a Cedar expression can be located at a single token in the rule's source text.
+
+    This is true of attribute accesses, `like` patterns, and non-Boolean literals.
+    """
     return "." in part or "like" in part or ("Value" in part and type(part["Value"]) is not bool)
 
 

@@ -154,7 +154,8 @@ def is_valid_name(kind: NameKind, text: str) -> bool:
 def parse_glob(pattern: str) -> Glob:
     """Parse a pattern in which every `*` matches any sequence of characters.
 
-    The result matches everything that the same pattern matches as an `AssetPattern`.
+    This interpretation is at least as broad as that of a policy's asset patterns (`AssetPattern`), so it never misses a
+    match.
     """
     return tuple(None if c == "*" else c for c in pattern.replace("**", "*"))
 
@@ -245,10 +246,10 @@ class PolicyNames:
         epoch: Epoch | None = None,
         others: Iterable[Policy] = (),
     ) -> PolicyNames:
-        """Collect the names that the rules in `policy` may use.
+        """Collect the names, such as classes and purposes, that the rules in `policy` may refer to.
 
-        `others` are the other policies in the same epoch. They are included because the assets that they classify may
-        be inputs to this policy's assets.
+        `others` contains the other policies in the same epoch. Their names are included because an asset under this
+        policy may be derived from an asset under another.
         """
         policies = (policy, *others)
         rules = [rule for bundle in policies for rule in bundle.assets]

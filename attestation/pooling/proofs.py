@@ -42,9 +42,9 @@ class PooledReport:
     Attributes:
         pooled: the query's combined result.
         version: the ID of that result's materialization record.
-        cuts: the time of the data cut in each site's offer, or 0 if the offer has none.
-        omitted_sites: sites that were queried, but that the recorded result neither includes nor lists as missing.
-            `pooled` is corrected to treat them as missing.
+        cuts: for each site, the cutoff time (data cut) of its offered table, or 0 if there is none.
+        omitted_sites: queried sites that the recorded result leaves out without reporting them as missing. In `pooled`,
+            this is corrected by treating those sites as missing.
     """
 
     records: BundleReport
@@ -88,7 +88,10 @@ class _ProofRecords:
         )
 
     def find_version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
-        """Return the materialization record and intent of a member's site response or pooled result for the query."""
+        """Return the materialization record and intent for one member's output in the pooled query.
+
+        `kind` selects the output: either a site's response or the query's combined result.
+        """
         question = self.question
         asset = build_query_asset_id(member, kind, question.body.table, self.bundle.coalition, question.id)
         versions = [
@@ -118,9 +121,10 @@ class _ProofRecords:
         return frozenset() if permitted is None else permitted.group.collect_input_ids()
 
     def find_terms_in_force(self, version: MaterializationRecord) -> TableTerms:
-        """Return the definition of the table that the pooled query reads.
+        """Return the policy's definition of the table that the pooled query reads.
 
-        Raise an error unless that definition was part of a policy in force when `version` was permitted.
+        `version` is the materialization record of one of the query's outputs. Raise an error unless the definition was
+        in force when that output was permitted.
         """
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)

@@ -44,17 +44,17 @@ def prove_contradictions(
 ) -> tuple[Contradiction, ...]:
     """Sign proofs of misbehavior for the contradictory records that were detected since the last call.
 
-    A node writes no proof against its own organization. Those contradictions are returned without a proof, so that the
+    A node writes no proof against its own organization. It returns such a contradiction without a proof, so that the
     operator can be notified.
 
     Each call proves at most one contradiction of each kind per member, and the others stay queued. A contradiction also
-    stays queued until the intent or permits that it refers to have arrived.
+    stays queued until the intent or permits that its records refer to have arrived.
 
     A contradiction is dropped in either of these cases:
 
     - This node has already written `PROOFS_PER_RULE_MAX` proofs of that kind against the member.
-    - It is a double vote, and neither vote would count in any known epoch. This happens, for example, if the member is
-      already proven to have voted twice in that epoch.
+    - The member voted twice, but a proof would change nothing. Either both votes are invalid in every known epoch, or
+      the member is already proven to have voted twice in their epoch.
     """
     contradictions: list[Contradiction] = []
     proved: set[tuple[str, str]] = set()
@@ -77,7 +77,10 @@ def prove_contradictions(
 
 
 def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, second: AnyRecord) -> bool:
-    """Check whether another proof of misbehavior would add nothing, or this node has reached its limit of proofs."""
+    """Check whether to skip writing a proof that a member signed two contradictory records.
+
+    A proof is skipped if it would add nothing, or if this node has reached its limit of proofs against that member.
+    """
     if has_body_type(first, Vote) and has_body_type(second, Vote):
         epochs = [e for vote in (first, second) if (e := record_set.epochs.get(vote.body.epoch)) is not None]
         return all(
@@ -92,11 +95,13 @@ def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, se
 
 
 def _is_about_known_work(record_set: RecordSet, first: AnyRecord, second: AnyRecord) -> bool:
-    """Check whether two contradictory records are about their author's own work, according to this node's records.
+    """Check whether two contradictory records concern a step that this node knows their signer requested.
 
-    Vote requests must be for the author's own intent, and materialization records must be under the author's own
-    permits. No proof of misbehavior is written until this check passes. A node writes only a limited number of proofs
-    against each member, and a member could otherwise use them up with records about work that doesn't exist.
+    For vote requests, the signer must have created the intent. For materialization records, the signer must have
+    obtained the permits.
+
+    No proof of misbehavior is written until this check passes. A node writes only a limited number of proofs against
+    each member, and a member could otherwise exhaust that limit with records about nonexistent steps.
     """
     match first.body:
         case VoteRequest():

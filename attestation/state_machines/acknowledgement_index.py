@@ -59,9 +59,10 @@ class AcknowledgmentIndex:
         return bool(self._pending)
 
     def add_pending(self, adverse: bytes) -> None:
-        """Queue a stored revocation or suspension to be acknowledged.
+        """Queue a revocation or suspension from the node's store, so that the node acknowledges receiving it.
 
-        It may not have been acknowledged yet if the record that it revokes or suspends hadn't arrived.
+        Even a stored revocation may still be unacknowledged, because acknowledgment waits until the revoked record has
+        arrived.
         """
         self._pending[adverse] = None
 
@@ -82,9 +83,10 @@ class AcknowledgmentIndex:
         return new
 
     def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:
-        """Postpone acknowledging a revocation or suspension until the record that it is about (`subject`) arrives.
+        """Postpone acknowledging a revocation or suspension until its target record, with the ID `subject`, arrives.
 
-        If one member has too many postponed records, that member's oldest is dropped, so other members aren't affected.
+        Each member has its own limit on postponed revocations and suspensions, so one member can't crowd out the
+        others. Beyond that limit, the member's oldest is dropped.
         """
         self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
         queue = self._waiting_by_member.setdefault(adverse.member, {})

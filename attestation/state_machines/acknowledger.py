@@ -76,8 +76,8 @@ def _revokes_known_record(record_set: RecordSet, record: AnyRecord) -> bool:
     """Check whether `record` validly revokes or suspends a target record that this node has.
 
     If the target hasn't arrived, `record` is queued to wait for it. A suspension counts even after it has expired.
-    `record` doesn't count if the target already has so many revocations and similar records that votes would skip this
-    one.
+    Voters consider only a limited number of revocations and similar records per target, and `record` must be among
+    those.
 
     The signer must belong to the same member as the target, and must be one of the following:
 

@@ -43,14 +43,16 @@ class MemberBallotState(NamedTuple):
 def may_prepare(
     member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
-    """Check whether a member may cast a first-phase vote (`prepare`) for a proposed epoch in a ballot.
+    """Check whether a member may cast a first-phase vote (`prepare`) for a proposed epoch in a voting round.
 
-    `choice` contains the ballot number and the proposed epoch. The ballot must be later than any in which the member
-    has voted. If the member has already cast a final vote (`commit`) for a different epoch, there is one more
-    condition: a quorum must have prepared the proposed epoch in a ballot between that commit and this ballot.
+    `choice` contains the round's number (the ballot) and the proposed epoch. The round must be later than any in which
+    the member has voted.
+
+    A member that has cast a final vote (`commit`) for a different epoch is locked to that epoch. It may switch only if
+    a quorum prepared the proposed epoch in a round after that commit and before this round.
 
     Args:
-        prepared: the (ballot, epoch) pairs that a quorum has prepared.
+        prepared: the (round, epoch) pairs for which a quorum has cast first-phase votes.
     """
     if choice.ballot <= member_state.last:
         return False
@@ -96,12 +98,13 @@ class BallotTracker:
             self.add(record)
 
     def add(self, record: AnyRecord) -> None:
-        """Count a verified `prepare` or `commit` vote on the next epoch, and ignore any other record.
+        """Count a verified first-phase (`prepare`) or final (`commit`) vote on the next epoch.
 
-        A vote counts only if it is signed with the key that the epoch lists for the member's ballots, or with a key
-        that the member certified after that listing. Each member counts once toward a quorum. The tracker also
-        remembers each member's commit from the highest ballot, because it limits which epochs that member may prepare
-        later.
+        Other records are ignored. A vote must be signed with the ballot key that the current epoch lists for the
+        member, or with a key that the member certified later. Each member counts once toward a quorum.
+
+        Each member's final vote from the latest round is also stored, because it limits which epochs that member may
+        vote for in later rounds.
         """
         if not (has_body_type(record, Prepare) or has_body_type(record, Commit)):
             return
@@ -135,14 +138,14 @@ class BallotTracker:
         self._member_states[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
 
     def get_leader(self, ballot: int) -> str:
-        """Return the member that opens `ballot`. It prepares first, and the other members follow."""
+        """Return the member whose turn it is to start the voting round `ballot` by casting the first vote."""
         return self._members[ballot % len(self._members)]
 
     def list_opened_ballots(self, until: int) -> list[BallotChoice]:
-        """Return the latest ballot that each member started, with the epoch that it proposed, newest first.
+        """Return the latest voting round that each member started, with the epoch that it proposed, newest first.
 
-        Only ballots numbered up to `until` are considered. There is one entry per member, so a member that starts many
-        ballots can't hide another member's ballot.
+        Only rounds numbered up to `until` are considered. There is one item per member, so a member that starts many
+        rounds can't crowd out another member's round.
         """
         choices: list[BallotChoice] = []
         for opened in self._opened.values():
@@ -151,11 +154,12 @@ class BallotTracker:
         return sorted(choices, reverse=True)
 
     def compute_backoff_exponent(self, member: str) -> int:
-        """Return the exponent for the backoff between the ballots (voting rounds) that `member` starts.
+        """Return how many times to double the pause between the rounds of voting on an epoch that `member` starts.
 
-        The pause doubles for each ballot that the member has started since a quorum last voted, because the other
-        members may be offline. It also doubles once for every three ballots that the member started before then,
-        because messages may take longer than one ballot to arrive.
+        The result is the sum of two counts:
+
+        - The rounds that the member has started since a quorum last voted. The other members may be offline.
+        - A third of the rounds that the member started before then. Messages may take longer than one round to arrive.
         """
         last_ballots = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
@@ -163,9 +167,10 @@ class BallotTracker:
         return len(opened) - answered + answered // 3
 
     def is_commit_in_progress(self, epochs: Container[bytes]) -> bool:
-        """Check whether a quorum has prepared one of `epochs`, and no member has moved on to a later ballot.
+        """Check whether a voting round on one of `epochs` has reached its final phase and can still succeed.
 
-        In that case, all members can still commit the prepared epoch.
+        This is true if a quorum has cast first-phase (`prepare`) votes for that epoch, and no member has voted in a
+        later round. All members can then still cast their final (`commit`) votes.
         """
         last = max((member_state.last for member_state in self._member_states.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)

@@ -1,7 +1,7 @@
 """Deletion records, in which a writer states that it deleted a version's files, or searched and found none.
 
-A deletion record has the outcome `withdrawn`, so every member fetches it, as they do revocations. Unlike a revocation,
-it doesn't list the version's ID as the record that it is about, so it never affects a vote.
+A deletion record has the outcome `withdrawn` in its header, which makes every member fetch it, as with a revocation.
+However, it never affects a vote, because its header doesn't refer to the version by record ID.
 
 Spec: docs/spec/lineage.md section 5.1.
 """

@@ -78,11 +78,13 @@ def collect_authority_ids(
 def find_adverse_records(
     subject_ids: Iterable[bytes], record_set: RecordSet
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
-    """Return the revocations, failure reports, and similar records about the records in `subject_ids`.
+    """Return the revocations, failure reports, and similar records that target the IDs in `subject_ids`.
 
-    The result is a pair of mappings by ID. The first contains those records, and the second contains the credentials of
-    the reports' authors. If one of the reports or credentials was itself revoked or suspended, the first mapping
-    includes that revocation or suspension too.
+    The result is a pair of mappings, both keyed by record ID:
+
+    1. The revocations, reports, and similar records. If a report or its author's credential was itself revoked or
+       suspended, that revocation or suspension is included too.
+    2. The credentials of the reports' authors.
     """
     adverse = record_set.list_adverse_records(subject_ids)
     links = collect_reporter_credentials(adverse, record_set.get)

@@ -1,8 +1,10 @@
-"""Decides whether an invalidated version is rolled back or quarantined, and which derived versions are tainted.
+"""Decides what happens to an invalidated version, and which derived versions are tainted.
 
-A node acts only on the failure reports and revocations that voters would also accept if the version were a step's input
-(see `comity.attestation.evaluation.adverse`). The consequences follow from the set of known records, regardless of the
-order in which they arrived. This module does no I/O.
+An invalidated version is either rolled back to an earlier version, or quarantined (blocked without a replacement).
+
+A node acts on a failure report or revocation only if voters would also accept it (see
+`comity.attestation.evaluation.adverse`). The consequences depend only on which records are known, not on the order in
+which they arrived. This module does no I/O.
 
 Spec: docs/spec/lineage.md section 5.
 """
@@ -106,8 +108,10 @@ def compute_version_adverse_effects(
 ) -> AdverseEffects | None:
     """Return the current effects of failed checks, conflicting records, and similar records on a version.
 
-    Return `None` if the epoch's taxonomy and policies haven't arrived yet. This works without the version's intent,
-    which may have been pruned even though data in another coalition is still derived from the version.
+    Return `None` if the epoch's taxonomy and policies haven't arrived yet.
+
+    The version's intent isn't needed. This matters because the intent may have been pruned from the store while another
+    coalition still has data derived from the version.
     """
     governance = record_set.get_governance()
     if governance is None:
@@ -122,7 +126,11 @@ def compute_version_adverse_effects(
 
 
 def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -> frozenset[str]:
-    """Return the outcomes with which the writer retracted its version: `rolled_back`, `quarantined`, or none."""
+    """Return the ways in which a version's writer has retracted it, or an empty set if it hasn't.
+
+    The possible values are `rolled_back` (an earlier version was restored) and `quarantined` (blocked without a
+    replacement).
+    """
     adverse = record_set.list_adverse_records({materialization.id})
     own = (
         record
@@ -135,8 +143,9 @@ def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -
 def resolve_head_version(record_set: RecordSet, newest: bytes) -> bytes | None:
     """Return the ID of a partition's effective latest version, taking rollbacks into account.
 
-    `newest` is the committed version with the highest version number. If it was rolled back, the result is the latest
-    earlier version that was neither rolled back nor quarantined, or `None` if no such version is known.
+    `newest` is the ID of the committed version with the highest version number. If that version was rolled back, the
+    result is the latest earlier version that was neither rolled back nor quarantined (blocked from use). The result is
+    `None` if no such version is known.
     """
     # Most versions have no adverse records, so avoid loading them. An asset may have thousands of partitions.
     version = (
@@ -189,13 +198,15 @@ def retract_failed_version(
 ) -> SignedRecord | None:
     """Roll back or quarantine one of this organization's versions after it has failed verification.
 
-    A rollback restores the latest earlier version in the same environment that wasn't itself rolled back or
-    quarantined. It happens only if all of the following are true, and otherwise the failed version is quarantined:
+    A quarantine only blocks the failed version. A rollback also restores the latest earlier version in the same
+    environment, skipping any that were rolled back or quarantined. A rollback is chosen if all of the following are
+    true:
 
-    - The failed version is its partition's latest, and its step is reversible.
+    - The failed version is its partition's latest, and its intent declares the step reversible.
     - It wasn't written by a dry run, a sample, or an isolated run (`ISOLATED_ENVIRONMENTS`).
-    - It wasn't restricted by a filter list, because the list may have grown since the earlier version.
-    - The earlier version passes the node's access check, and contains no more than the failed version's permit allows.
+    - No filter list was applied to it, because the earlier version may contain people who have since been excluded.
+    - `passes_access_check` accepts the earlier version.
+    - The earlier version contains no more than the failed version's permit allows.
 
     Args:
         is_newest: whether the failed version is the effective latest version of its partition.
@@ -247,9 +258,9 @@ def _can_roll_back(
 ) -> bool:
     """Check whether `version` can be rolled back to an earlier version.
 
-    The intent must declare the step reversible. The earlier version must pass the caller's access check, and must
-    comply with the permit of `version`. A version from a dry run, a sample, or an isolated run replaces no earlier
-    version, so it can't be rolled back.
+    The intent must declare the step reversible. The earlier version must be accepted by the `passes_access_check`
+    callback, and must comply with the permit of `version`. A version from a dry run, a sample, or an isolated run
+    replaces no earlier version, so it can't be rolled back.
     """
     permitted = find_permitted_partition(version.body, record_set.get)
     if version.header.realm in ISOLATED_ENVIRONMENTS or permitted is None or not permitted.group.reversible:
@@ -299,21 +310,22 @@ def update_taint_records(
     *,
     knows_origins: bool = True,
 ) -> tuple[SignedRecord, ...]:
-    """Update this node's records of whether a version is tainted by its inputs, and return the newly signed records.
+    """Sign or revoke the records that mark a version as tainted by its inputs, and return the new records.
 
-    This applies only to versions that this organization wrote or partly owns. An input is *invalidated* if it has a
-    reported problem or is itself tainted. It is *out of date* if a withdrawal of consent affects it, which counts as
-    worse. The worst input decides what happens:
+    This applies only to versions that this organization wrote or partly owns. The node signs a taint record in these
+    cases:
 
-    - If it is invalidated, the node signs a taint record, unless one from any member already applies.
-    - If it is out of date, the node signs a taint record with that cause, unless the version is already out of date.
+    - An input is *out of date*, meaning that a withdrawal of consent affects it. The record states that cause. It is
+      skipped if the version is already out of date.
+    - No input is out of date, but one has a reported problem or is itself tainted. The record is skipped if any member
+      has already marked the version as tainted.
 
-    The node also revokes its own taint records whose cause no longer applies, provided that it knows all of the inputs.
-    Once it has signed `TAINT_RECORDS_MAX` taint records for a version, the last one is permanent.
+    If the node has the records of all inputs, it also revokes its own taint records whose cause no longer applies.
+    After it has signed `TAINT_RECORDS_MAX` taint records for a version, it never revokes the last one.
 
     Args:
         origins: the version's inputs from other coalitions, each with its validity as known to the writer.
-        knows_origins: whether the writer has all the versions behind those inputs.
+        knows_origins: whether the writer has the other coalitions' records of all those inputs.
     """
     state = materialization.header.governance
     if materialization.header.outcome != "promoted" or state is None:
@@ -364,7 +376,7 @@ def update_taint_records(
 
 
 def infer_input_validity(record_set: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
-    """Return the worst validity among a version's inputs, such as invalidated or out of date.
+    """Return the most severe problem among a version's inputs, such as being invalidated or out of date.
 
     The result is inferred from the records that mark the version itself as tainted, so the inputs' own records don't
     have to be available.

@@ -111,10 +111,12 @@ def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> Propos
 class EpochDrafts:
     """The drafts of the next epoch, and this node's participation in the ballots on them.
 
+    The current epoch lists one ballot key for each member. This node votes if the listed key is its current key, or a
+    key that it has since replaced.
+
     Args:
-        identity: the node's signing identity. The node votes in ballots if the epoch lists either the node's current
-            key or the key that it replaced.
-        earlier: the node's earlier keys, in case the epoch lists one of them.
+        identity: the node's signing identity.
+        earlier: the node's previous keys, in case the epoch lists one of them.
     """
 
     def __init__(
@@ -193,16 +195,18 @@ class EpochDrafts:
     def sign_next_ballot_vote(self, now: int) -> SignedRecord | None:
         """Sign and return this organization's next vote on a draft epoch, or `None` if no vote is due.
 
-        Store the record durably before sending it, and then call this method again. A draft is considered only if it
-        is fully signed and starts no later than `VOTE_REQUEST_AHEAD_S` seconds after `now`.
+        Store the vote durably before sending it, and then call this method again. A draft is considered only if it is
+        fully signed and starts no later than `VOTE_REQUEST_AHEAD_S` seconds after `now`.
 
-        Each ballot (voting round) has two phases: members first `prepare` a draft, and then `commit` it. This method
-        commits if it can, which requires that a quorum has prepared the draft and that this member hasn't voted in a
-        later ballot. Otherwise, it prepares a draft in the newest open ballot that meets these conditions:
+        Each voting round (ballot) has two phases: members first vote to `prepare` a draft, and then vote to `commit`
+        it. This method commits a draft if a quorum has prepared it and this member hasn't voted in a later round.
+        Otherwise, it prepares the draft that is proposed in the newest eligible round. A round is eligible if all of
+        the following are true:
 
-        - The ballot is later than any in which this member has voted.
-        - If this member has committed a different draft, a quorum has prepared the new draft in a ballot in between.
-        - If the draft is withdrawn or expired, a quorum has already prepared it.
+        - It is later than any round in which this member has voted.
+        - If this member has committed a different draft, a quorum has prepared the proposed draft in an intervening
+          round.
+        - If the proposed draft is withdrawn or expired, a quorum has already prepared it.
         """
         epoch, ballots = self._record_set.epoch, self._record_set.ballots
         ready = {
@@ -241,12 +245,14 @@ class EpochDrafts:
         return None
 
     def _find_ballot_signer(self) -> tuple[Signer, bytes] | None:
-        """Return the key that this node uses in ballots and the certificate to attach, or `None` if it doesn't vote.
+        """Return the key and certificate for this node's votes on the next epoch, or `None` if it doesn't vote.
 
-        An organization has one vote, which is cast with the key that the epoch lists for it. If that key has been
-        replaced, the same node votes with its new key, and the organization's other nodes still don't vote. The new
-        key's certificate must be signed by one of this epoch's organization keys, and must not predate the listing of
-        the old key.
+        An organization may have several nodes but has only one vote. It is cast by the node whose key the current epoch
+        lists as the organization's ballot key.
+
+        If that node has replaced its key, it votes with the new key and attaches the new certificate. That certificate
+        must be signed by one of this epoch's organization keys, and must be issued no earlier than the old key was
+        first listed.
         """
         epoch, member = self._record_set.epoch, self._identity.member
         listed = epoch.get_ballot_key_id(member)
@@ -277,10 +283,10 @@ class EpochDrafts:
         self._certificate = identity.authority
 
     def get_voting_resume_time(self, now: int) -> int | None:
-        """Return when this organization can vote in ballots again, or `None` if it can vote now.
+        """Return when this organization can vote on the next epoch again, or `None` if it can vote now.
 
-        If its clock was ahead, the organization may have voted in a future ballot, and it can't vote in any earlier
-        ballot.
+        Voting rounds are numbered by time, and a member can't vote in a round before the last one that it voted in. An
+        organization whose clock was ahead may therefore have to wait for the real time to catch up.
         """
         last = self._record_set.ballots.get_member_state(self._identity.member).last
         # Members vote up to one ballot ahead of the current ballot.
@@ -291,11 +297,11 @@ class EpochDrafts:
         return (now - self._record_set.epoch.body.started) // BALLOT_S
 
     def _compute_current_ballot(self, now: int) -> int:
-        """Return the number of the ballot (voting round) that members should vote in now.
+        """Return the number of the round in which members should now vote on the next epoch.
 
         Normally the number follows from the clock. However, a member whose clock was ahead may already have voted in a
-        later ballot, and can't go back to an earlier one. If too few members are left to form a quorum, the number
-        skips ahead to a ballot in which a quorum can still vote.
+        later round, and can't go back to an earlier one. If the other members are too few for a quorum, the number
+        skips ahead to a round in which a quorum can still vote.
         """
         ballots, by_clock = self._record_set.ballots, self._compute_clock_ballot(now)
         last_ballots = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
@@ -303,7 +309,10 @@ class EpochDrafts:
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(last_ballots)
 
     def _should_open_ballot(self, ballot: int, now: int) -> bool:
-        """Check whether this organization should open `ballot`, backing off as more of its ballots fail."""
+        """Check whether this organization should start the voting round numbered `ballot` on the next epoch.
+
+        Members take turns. An organization skips more of its turns as more of the rounds that it started fail.
+        """
         ballots, member = self._record_set.ballots, self._identity.member
         pause = 1 << min(ballots.compute_backoff_exponent(member), BACKOFF_EXPONENT_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0

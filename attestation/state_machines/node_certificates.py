@@ -11,11 +11,11 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """Return the members' node certificates that are valid at `now` and not revoked or suspended, newest first.
 
-    Only an organization key can revoke that organization's node certificates, so neither other members nor the
+    A node certificate can be revoked only with its own organization's key, so neither other members nor the
     organization's agents can disconnect a node.
 
-    If an organization replaces its key, certificates signed with the old key stay valid until the new key has certified
-    a node. This lets other members receive the new certificate over existing connections.
+    If an organization replaces its key, certificates signed with the old key stay valid until the new key has signed a
+    node certificate. This keeps existing connections open, so that other members can receive the new certificate.
     """
     certificates = record_set.list_by_type(NodeCertificate)
     members_on_current_key = {
@@ -36,8 +36,9 @@ def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRec
 def list_expired_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
     """Return the expired node certificates of the members that have no valid certificate.
 
-    These are useful because such a member may have a new certificate that only its own node can deliver. Only each
-    node's newest certificate is included, and only if expiry is its sole problem.
+    Such a member may have renewed its certificate, but only its own node can deliver the new one, so that node must
+    still be recognized. The result includes only each node's newest certificate, and only if expiry is its sole
+    problem.
     """
     members_with_valid_nodes = {record.member for record in list_valid_certificates(record_set, now)}
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}

@@ -93,9 +93,10 @@ def find_originating_offer(
 
 
 def list_required_approvals(record_set: RecordSet, offer: OfferRecord | None) -> tuple[str, ...]:
-    """Return the authority classes that must approve each site response under `offer`.
+    """Return the authority classes that must approve each response that a site sends to a pooled query.
 
-    These are the class in the table definition and the class that the site itself requires.
+    The policy's definition of the pooled table can require one class, and the site's offer of that table can require
+    another.
     """
     if offer is None:
         return ()

@@ -258,7 +258,7 @@ class RecordSet:
 
     @property
     def ballots(self) -> BallotTracker:
-        """The ballots on the successor of the newest epoch."""
+        """The votes that members have cast to choose the epoch after the newest one."""
         if self._ballots is None:
             raise LocalProtocolError("no epoch has been loaded yet")
         return self._ballots
@@ -394,17 +394,17 @@ class RecordSet:
     ) -> AdmissionResult:
         """Verify and add `records`, along with any buffered records that were waiting for them.
 
-        A record is buffered (parked) until the certificate or credential for its signing key arrives. Epochs, records
-        from other coalitions, and records that fail a check are returned as rejected. Records that are already in
-        memory are skipped.
+        A record is buffered (parked) until the certificate or credential for its signing key arrives. Records that are
+        already in memory are skipped. The result reports the following as rejected: epoch records, records from other
+        coalitions, and records that fail a check.
 
         Args:
             source: the sender of the records. If a sender has too many buffered records, its oldest are dropped.
-            already_validated: whether an earlier process already checked that the coalition's protocol version supports
-                these records and that their rules compile. If so, both checks are skipped, also for records that this
-                call takes from the buffer.
-            verified_before: whether to skip checking signatures, record names, and proofs of misbehavior. Records from
-                the buffer are always checked.
+            already_validated: whether to skip two checks that an earlier process has done: that the coalition's
+                protocol version supports each record, and that its Cedar rules compile. This also applies to buffered
+                records.
+            verified_before: whether to skip checking signatures, the names in record headers, and the contents of
+                proofs of misbehavior. This doesn't apply to buffered records, which are always checked.
         """
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
@@ -445,7 +445,8 @@ class RecordSet:
     def _find_missing_authority(self, record: SignedRecord) -> bytes | None:
         """Return the ID of a certificate or credential that `record` must wait for, or `None` if none is missing.
 
-        Authorities that are stored but not yet in memory are loaded first.
+        A certificate or credential that is in the node's store, but not yet in memory, is loaded and doesn't count as
+        missing.
         """
         authority = self.directory.find_missing_authority(record)
         while authority is not None and authority in self.state.unread:
@@ -455,10 +456,10 @@ class RecordSet:
         return authority
 
     def register_stored_headers(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
-        """Register previously admitted governance records from the store, given as (ID, header) pairs.
+        """Register stored coalition-wide records, such as policies and credentials, given as (ID, header) pairs.
 
-        Most of the records are loaded lazily, when a query needs them. Kinds that have few records are loaded
-        immediately.
+        These records were verified and accepted earlier. Most are loaded only when a query needs them, but record kinds
+        that have few instances are loaded immediately.
         """
         unread = self.state.unread
         briefs = {record_id: decode_header_summary(header) for record_id, header in headers}
@@ -482,7 +483,7 @@ class RecordSet:
         )
 
     def add_verified(self, verified: AnyRecord) -> None:
-        """Add an execution log record that was already verified against this record set's key directory."""
+        """Add a step's record, such as an intent or a vote, that was already verified with this set's known keys."""
         if self.peek(verified.id) is None:
             self._index_record(verified)
 
@@ -740,8 +741,8 @@ class RecordSet:
     def _load_slot_version_ids(self, slot: VersionSlot) -> set[bytes]:
         """Return the IDs of the committed records with a given writer, asset, partition, and version number.
 
-        Only the lowest `SLOT_RIVALS_MAX` IDs are retained. The result is the cached set itself, not a copy. The store
-        is read only if the set isn't cached.
+        Normally there is at most one. If several records conflict, only the `SLOT_RIVALS_MAX` lowest IDs are retained.
+        The node's store is read only on a cache miss, and the result is the cached set itself, not a copy.
         """
         version_ids = self._slots.get(slot)
         if version_ids is None:
@@ -756,8 +757,9 @@ class RecordSet:
     def list_permit_records(self, permit: bytes) -> tuple[AnyRecord, ...]:
         """Return the records of the work that was started or written under `permit`, sorted by ID.
 
-        The store is read only once per permit, because later records are added to this record set as they are written.
-        That saves time for a permit with many partitions, each of which has its own start record.
+        The node's store is read only on the first call for a permit, because later records are also added to memory as
+        they are written. This saves time if the permit covers many partitions, because starting each partition creates
+        a record.
         """
         if permit not in self._loaded_permits:
             self._loaded_permits[permit] = None

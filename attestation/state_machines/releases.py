@@ -1,11 +1,11 @@
 """Decides whether a partner may get a copy of a version now, and signs the records that concern such copies.
 
 Those records approve a copy, decline it, or state that it was made. Whether a copy is allowed depends on policy, on
-approvals, and on the consent of the other owners.
+approvals, and on the consent of the data's other owners.
 
-An approval is a `released_to` statement, signed by a person or an organization, and it always has an expiry. To cover
-one version, it refers to that version's materialization record. To cover every version of an asset, it refers to a
-digest of the asset's name.
+An approval is a record of the type `released_to`. It is signed by a person or an organization, and always has an
+expiry. An approval for one version refers to that version's materialization record. An approval for all versions of an
+asset refers to a digest of the asset's name.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -164,7 +164,8 @@ def sign_first_fetch_record(
 ) -> SignedRecord:
     """Sign a record stating that the writer's node is sending a version to `member` for the first time.
 
-    If an earlier record granted the member this copy and listed approvals, the new record repeats them.
+    An earlier record may have released the version to that member. If that record lists approvals, the new record lists
+    them too.
     """
     released = record_set.get(find_copy_record_id(record_set, materialization, member), Observation)
     approvals = list_copy_approval_ids(released.body) if released is not None else []
@@ -190,7 +191,7 @@ def list_copy_approval_ids(copy: Observation) -> list[str]:
 
 
 def is_delivered_by_node(copy: Observation) -> bool:
-    """Check whether a copy record's recipient gets the version from the writer's node rather than an exchange."""
+    """Check whether the record of a partner's copy specifies delivery from the writer's node, not an exchange."""
     return copy.parameters.get(DELIVERY_PARAMETER) == THROUGH_NODE
 
 
@@ -216,8 +217,8 @@ def find_copy_record_id(
 ) -> bytes | None:
     """Return the ID of the record in which the writer states that `member` gets a copy of a version, or `None`.
 
-    The record that released the copy is preferred over the record of its download, because an approval that was valid
-    at the release may have expired before the download.
+    There may be two such records: one for the release, and a later one for the download. The release record is
+    preferred, because the approval for the copy may have expired by the time of the download.
     """
     copies = _iter_copy_records(record_set, materialization, member, in_exchange=in_exchange)
     first = min(copies, key=lambda record: is_fetch(record.body), default=None)
@@ -251,10 +252,10 @@ def _iter_copy_records(
 def list_versions_since_last_copy(
     record_set: RecordSet, newest: VersionRecord, member: str
 ) -> list[VersionRecord]:
-    """Return a partition's versions from `newest` back to the latest one that is available to `member`.
+    """Return a partition's versions from `newest` back to the latest one that `member` can get, inclusive.
 
-    Normally that is just `newest`. If each version needs its own approval, the list goes back to the last version that
-    was copied for the member, and is empty if there is no such version.
+    Normally the result is just `newest`. If each version needs its own approval, the list ends with the last version
+    that was copied for the member. If no version was copied, the list is then empty.
     """
     if member == newest.member or not _needs_per_version_approval(record_set, newest, member):
         return [newest]
@@ -270,9 +271,13 @@ def list_versions_since_last_copy(
 def _needs_per_version_approval(record_set: RecordSet, version: VersionRecord, member: str) -> bool:
     """Check whether `member` can get a version only if that specific version is approved.
 
-    This is true if this coalition's policy requires it. Another of the writer's coalitions may also require it, so it
-    is also true if the writer has recorded that the member's copy is waiting for approval. Because that record is
-    written shortly after the version, such a record for the previous version counts too.
+    The result is true in either of these cases:
+
+    - This coalition's policy requires approval of each version.
+    - The writer has recorded that the member's copy is waiting for approval. This reveals a requirement from another of
+      the writer's coalitions.
+
+    That record is written shortly after the version and may not exist yet, so the previous version's record counts too.
     """
     governance = record_set.get_governance()
     policies = [bundle.policy for bundle in governance.policies] if governance is not None else []
@@ -289,9 +294,9 @@ def _list_version_and_previous(record_set: RecordSet, version: VersionRecord) ->
 
 
 def iter_pending_approval_evidence(record_set: RecordSet, newest: VersionRecord) -> Iterator[AnyRecord]:
-    """Yield the records showing that a partner's copy had to wait for approval.
+    """Yield the records showing that a partner's copy of a recent version had to wait for approval.
 
-    Only the version `newest` and the version before it are considered.
+    The recent versions are `newest`, which is a partition's latest version, and the version before it.
     """
     for version in _list_version_and_previous(record_set, newest):
         for record in filter_by_body_type(Observation, record_set.list_by_subject(version.id)):
@@ -319,13 +324,14 @@ def iter_copy_decisions(
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """Yield the valid decisions in which people approved or declined giving `member` a copy of a version.
 
-    Each decision is paired with the authority classes in which its signer may decide. These are empty if the signer
-    isn't a person in the writer's organization, or is deciding on their own work.
+    Each decision is paired with the signer's authority classes that count for this copy. None count if the signer isn't
+    a person in the writer's organization, or if the signer requested the step that wrote the version.
 
-    A decision is invalid at time `t` if it, or a credential that authorizes it, is revoked or suspended. In addition:
+    A decision is invalid if it, or its signer's credential, is revoked or suspended at time `t`. In addition:
 
-    - An approval must be for this exact content and be within its validity period. It is ignored while its credential
-      is distrusted because the node was restored from a backup.
+    - An approval must match the version's content digest and be within its validity period.
+    - After the node is restored from a backup, it temporarily distrusts some credentials. Approvals under them are
+      ignored.
     - A decline never expires. If `member` is `EVERYBODY` (all members), a decline for any single member counts.
     """
     for observation in filter_by_body_type(Observation, record_set.list_by_subject(materialization.id)):
@@ -366,15 +372,15 @@ def find_release_needs(
 ) -> ReleaseNeeds:
     """Return what is still required at time `t` before `member` may get a copy of `version`.
 
-    A version that a withdrawal of consent has made out of date is never copied. Any other version can be copied freely,
-    unless a policy defines releases or the version is a pooled query response that needs approval. In those cases, a
-    copy needs all of the following:
+    A version is never copied if a withdrawal of consent has made it out of date. Otherwise, requirements apply only if
+    a policy has release settings, or if the version is a site's response to a pooled query and needs approval. A copy
+    then needs all of the following:
 
     - The policies must release each of the version's data classes to the member.
-    - The required authority classes must approve. If an approval is required per version or for a pooled query, a
-      person in the writer's organization must approve this exact content.
-    - The owners must consent, either with their organization key or by waiving their right for the asset and purpose.
-      The writer, the recipient, and owners that were never members are exempt.
+    - Each required authority class must approve. For a per-version approval or a site's response, the approver must be
+      a person in the writer's organization, and must approve this exact content.
+    - Each owner must consent, except for the writer, the recipient, and owners that were never members. An owner
+      consents by approving with its organization key, or by waiving its right to consent for the asset and purpose.
 
     Nobody can approve their own work. Expired, revoked, and suspended approvals are ignored. If `member` is `EVERYBODY`
     (all members), only approvals for all members count.
@@ -482,7 +488,8 @@ def is_suppression_override_approved(
 ) -> bool:
     """Check whether a person has approved sending the suppressed statistics in a site's response to a pooled query.
 
-    The approval covers statistics that were suppressed because of the site's earlier responses.
+    A site may suppress a statistic because of what its earlier responses already revealed. The approval overrides only
+    that kind of suppression.
     """
     for record in filter_by_body_type(Observation, record_set.list_by_subject(site_response.id)):
         if (record.body.claim, record.header.outcome, record.role) != (
@@ -526,11 +533,14 @@ def _is_not_revoked_or_suspended(record_set: RecordSet, record: AnyRecord, t: in
 def _get_approver_classes(
     record_set: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
-    """Return the authority classes in which the holder of `credential` can approve copies of `version`.
+    """Return the authority classes of `credential` that count when its holder approves copies of `version`.
 
-    The credential chain must be valid at time `t`, and must allow `approve` for the version's asset, environment, and
-    purpose. Because nobody may approve copies of their own work, the chain must have no holder or key in common with
-    the requester's chain.
+    The result is empty unless all of the following are true:
+
+    - The credential, and those that it was delegated from, are valid at time `t`.
+    - The credential allows `approve` for the version's asset, environment, and purpose.
+    - The approver isn't approving their own work. Their credential chain must share no holder or key with the chain of
+      the requester whose step wrote the version.
     """
     state, intent = version.header.governance, record_set.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:

@@ -188,9 +188,9 @@ class IntentWithdrawn:
 
 @dataclass(frozen=True, slots=True)
 class PermitNarrowed:
-    """An event that narrows a permit because another coalition permits less of the same step.
+    """An event that reduces what a step's permit allows, to match a stricter permit from another coalition.
 
-    No new vote is needed, because the votes for a permit also support any narrower permit.
+    No new vote is needed, because the votes for a permit also support any stricter permit.
     """
 
     intent: bytes
@@ -253,12 +253,14 @@ Effect: TypeAlias = StoreOwnRecords | SendVoteRequest | StatusChanged | WakeAt
 class Requester:
     """The state machine that collects votes on one organization's intents in one coalition.
 
+    Two different vote requests for the same intent and timestamp count as misbehavior. To avoid reusing the timestamp
+    of a request that was lost in a crash, new timestamps are later than `started` plus a safety margin. The margin
+    covers timestamps that were slightly ahead of the clock.
+
     Args:
         identity: the node's signing identity.
-        started: when this process started, in whole seconds. Vote requests are timestamped later than this time plus a
-            safety margin. They therefore can't reuse, and contradict, the timestamp of a request that was lost in a
-            crash, even if that timestamp was slightly ahead of the clock.
-        load: a function that loads one of this node's finished intents that isn't in memory. Without it, all intents
+        started: when this process started, in whole seconds.
+        load: a function that loads one of this node's finished intents from storage. Without this function, all intents
             stay in memory.
     """
 
@@ -389,7 +391,8 @@ class Requester:
     def _handle_new_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
         """Replace an intent's attestation evidence, and request new votes if necessary.
 
-        Votes are requested if the event forces it, or if the evidence changes the evaluation of a waiting intent.
+        Votes are requested if `event.force_request` is set. They are also requested if the intent is waiting and the
+        new evidence changes how this node evaluates it.
         """
         tracked = self.get_tracked_intent(event.intent)
         if tracked is None or tracked.status in FINAL_STATUSES:
@@ -410,9 +413,11 @@ class Requester:
         return (stored, *self._request_votes(now, tracked)) if must_request else (stored,)
 
     def _request_votes(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
-        """Send all members a vote request with a new time `t`, or pause the intent if `t` is too far in the future.
+        """Send all members a new vote request for an intent.
 
-        The intent expires instead if it is too old or has reached its limit of vote requests.
+        Each request needs a later timestamp than the previous one. If that timestamp would be too far ahead of the
+        clock, the intent is paused until the clock catches up. The intent expires instead if it is too old or has
+        reached its limit of vote requests.
         """
         if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX or tracked.is_too_old(now):
             return self._expire(tracked)
@@ -513,13 +518,16 @@ class Requester:
         """Decide an intent once no better result is possible, all members have responded, or the votes time out.
 
         A refusal by a quorum is final immediately. Without a quorum for a permit or a refusal, the intent is left
-        waiting. If the step must write all of its outputs together, a permit for only some of them is accepted only
-        when one of the permit's own votes refuses an omitted output.
+        waiting.
+
+        Some steps must write all of their outputs together. If the votes permit only some outputs of such a step, the
+        intent waits for the rest. The exception is when one of those votes refuses a remaining output, in which case
+        the partial permit is accepted.
 
         Args:
-            timed_out: whether the wait for votes is over. This comes from a `TimePassed` event rather than from the
-                clock. That way, votes that arrived while this node was busy with its own evaluation are counted before
-                the timeout.
+            timed_out: whether the wait for votes is over. The caller sets this when it handles a timer event, instead
+                of reading the clock. That way, votes that arrived while this node was busy are counted before the
+                timeout.
         """
         if tracked.ask is None:
             return ()
@@ -558,12 +566,12 @@ class Requester:
     ) -> tuple[Effect, ...]:
         """Sign the permit, or wait briefly for members that haven't voted if their votes could improve it.
 
-        Their votes could widen the permit or replace a suspect vote. A vote is suspect if it differs from a group of
-        identical votes that is large enough to include an honest member.
+        The missing votes could make the permit allow more, or could replace a suspect vote. A vote is suspect if it
+        differs from a set of identical votes that is too large to be entirely dishonest.
 
-        `is_final` is true once the wait has timed out or all members have responded. From then on, only a suspect vote
-        delays the permit. The request is then resent to the missing members until `REPLACEMENT_VOTES_WAIT_S` seconds
-        after it was first sent.
+        `is_final` is true once the normal wait for votes has timed out or all members have responded. After that, the
+        permit is delayed only if it relies on a suspect vote. The vote request is then resent to the members that
+        haven't voted, for up to `REPLACEMENT_VOTES_WAIT_S` seconds after it was first sent.
         """
         vote_request, epoch, votes = (
             tracked.require_last_vote_request(),
@@ -655,9 +663,11 @@ class Requester:
         The status becomes `held` if fewer than a quorum voted, and otherwise `deferred`. If the intent has reached its
         limit of vote requests, it expires instead.
 
-        The request is retried with exponential backoff if a member didn't vote, or if this organization voted to
-        refuse. Up to `FAST_RETRIES_MAX` retries happen sooner if a member is likely to vote shortly. That is the case
-        if the member is starting, is in a different or changing epoch, or was just sent the records that it lacked.
+        The request is retried with exponential backoff in two cases: a member didn't vote, or this organization voted
+        to refuse for a reason that the others may not know yet.
+
+        Up to `FAST_RETRIES_MAX` retries skip the backoff if a member is likely to vote shortly. That applies if the
+        member's node is starting, is in a different or changing epoch, or was just sent the records that it lacked.
         """
         tracked.causes, tracked.needs = undecided.causes, undecided.needs
         if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX:
@@ -707,9 +717,9 @@ class Requester:
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "expired"))
 
     def _handle_updates(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
-        """Reconsider the waiting intents that new records or newly reachable `members` may affect.
+        """Reconsider the waiting intents after new records have arrived or `members` have become reachable.
 
-        An intent with an open vote request is reconsidered when that request finishes.
+        An intent that is still collecting votes is reconsidered when that round of voting ends.
         """
         reachable, new_records = set(members), self._record_set.drain_new_records()
         tracked_intents, epoch = self.list_active_intents(), self._record_set.epoch.id
@@ -729,7 +739,10 @@ class Requester:
         return self._apply_updates_to_batch(now)
 
     def _apply_updates_to_batch(self, now: float) -> tuple[Effect, ...]:
-        """Reconsider one batch of the waiting intents that have pending updates. The rest follow in the next event."""
+        """Reconsider one batch of the waiting intents that new records or connections may affect.
+
+        Any remaining intents are handled in the next event.
+        """
         affected = [
             tracked
             for tracked in self.list_active_intents()
@@ -758,9 +771,10 @@ class Requester:
         return ()
 
     def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
-        """Count one reconnection for each member that didn't vote on an intent and is now reachable again.
+        """Count reconnections by members that haven't voted on an intent, and return whether any was counted.
 
-        Return whether any reconnection was counted. At most `RECONNECT_RETRIES_MAX` are counted per member.
+        `reachable` contains the members that have just reconnected. To limit the retries that they trigger, at most
+        `RECONNECT_RETRIES_MAX` reconnections are counted per member.
         """
         pending_voters = (set(self._record_set.epoch.members) - set(tracked.votes)) & reachable
         counted = {
@@ -817,11 +831,10 @@ class Requester:
     def _collect_relevant_record_ids(
         self, tracked: TrackedIntent, gathered: VoteRequestRecords
     ) -> frozenset[bytes]:
-        """Return the IDs of the records that can support a vote request, and of any records that count against them.
+        """Return the IDs of a vote request's supporting records, and of revocations and the like against them.
 
-        The latter, such as revocations, are included so that people aren't asked to approve an intent that would be
-        refused. This method also updates `tracked.watched`, which determines which new records cause the intent to be
-        reconsidered.
+        Revocations are included so that people aren't asked to approve an intent that would be refused. This method
+        also updates `tracked.watched`, which determines which new records cause the intent to be reconsidered.
         """
         request_records = gathered.to_dict()
         adverse, links = find_adverse_records({tracked.intent.id, *request_records}, self._record_set)

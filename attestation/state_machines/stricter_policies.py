@@ -51,9 +51,9 @@ def find_newly_withheld_columns(
 ) -> tuple[str, ...]:
     """Return the columns of an existing version that newer policies withhold but its original policies didn't.
 
-    `governance` contains the newer policies, which may be a draft. Their rules are evaluated on the step that wrote the
-    version, the step's purpose, and the version's recorded owners and classes. Approvals, reviews, a launch ticket, and
-    fresh attestation evidence are assumed, because whoever materializes the asset again can provide them.
+    `governance` contains the newer policies, which may be a draft. They are evaluated as if the step that wrote the
+    version ran again, with the same purpose, owners, and classes. The step is assumed to have any approvals, reviews,
+    launch ticket, and fresh attestation evidence that it needs, because a real rerun could obtain them.
 
     The columns are in the version's order. There are none if the policies are unchanged.
     """
@@ -89,7 +89,7 @@ def _collect_excluded_columns(outcomes: Iterable[Outcome], version: VersionRecor
 
 @dataclass(frozen=True, slots=True)
 class AddedRestrictions:
-    """The restrictions that the current rules place on a version beyond those that applied to its permit."""
+    """The restrictions that the current rules would add to an existing version, compared with its permit."""
 
     refuses: bool = False
     columns: tuple[str, ...] = ()
@@ -159,7 +159,7 @@ def find_added_restrictions(
 def would_withhold(
     record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
-    """Check whether the policies of a coalition that never voted on `version` would withhold any part of it."""
+    """Check whether this coalition's policies would withhold any part of a version that it never voted on."""
     outcomes = _evaluate_version(record_set, governance, version, intent, ())
     obligations = [
         obligation for outcome in outcomes for obligation in _split_obligations_by_column(outcome, version)
@@ -175,8 +175,10 @@ def _find_unlisted_columns(
 ) -> set[str]:
     """Return the columns of an existing version that the current policy no longer lists for its asset.
 
-    If the step declared no columns, the policy's list stands in for its declaration, so every unlisted column is
-    returned. If the step declared its own columns, a column is returned only if the earlier policy listed it.
+    The result depends on whether the step that wrote the version declared its columns:
+
+    - If it didn't, the policy's list defines the allowed columns, so every unlisted column is returned.
+    - If it did, an unlisted column is returned only if the earlier policy listed that column.
     """
 
     def get_listed_keys(source_governance: Governance) -> set[bytes]:
@@ -196,7 +198,7 @@ def _find_unlisted_columns(
 
 
 def get_policy_columns(governance: Governance, asset: str) -> tuple[str, ...]:
-    """Return the columns that the signed policy lists for `asset`, which apply if its definition declares none."""
+    """Return the columns that the policy lists for `asset`, for use if the pipeline's code declares none."""
     for rule in governance.list_asset_rules(asset):
         if rule.columns:
             return tuple(column.name for column in rule.columns)
@@ -291,9 +293,10 @@ def _evaluate_version(
     intent: VerifiedRecord[Intent],
     owners: Iterable[VerifiedRecord[OwnerPolicy]],
 ) -> list[Outcome]:
-    """Evaluate every policy in `governance`, and the owner policies in `owners`, against an existing version.
+    """Evaluate an existing version against the coalition's policies (`governance`) and its owners' own rules.
 
-    All approvals, a ticket, and fresh evidence are assumed. Rules that fail to evaluate produce no outcome.
+    The step is assumed to have all approvals, a launch ticket, and fresh attestation evidence. If a policy fails to
+    evaluate, the result has no outcome for that policy.
     """
     bundles, asset, state = governance.policies, version.body.asset, version.header.governance
     if state is None:

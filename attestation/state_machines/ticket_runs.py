@@ -1,7 +1,7 @@
 """An index of the runs that have used each launch ticket, built from the known intents.
 
-A ticket that doesn't specify a run is valid for one run only. The index stores the first two runs under each ticket,
-with one intent each, which is enough to tell whether any given run shares its ticket with another.
+A ticket that doesn't specify a run may be used by only one run. To detect reuse, it is enough to know the first two
+runs that used each ticket. The index stores one intent for each of those runs.
 
 Spec: docs/spec/credentials.md section 6.
 """
@@ -38,8 +38,8 @@ class TicketRunIndex:
     def add(self, record: AnyRecord) -> MemberTicket | None:
         """Record which run used an intent's launch ticket.
 
-        Return the member and ticket if this is the intent that represents its run in the index. Return `None` for a
-        run's later intents, and for runs beyond the index's limit per ticket.
+        The index stores only the first intent of each run, for at most `RUNS_PER_TICKET_MAX` runs per ticket. Return
+        the (member, ticket ID) pair if this intent is stored, and otherwise `None`.
         """
         ticket = get_ticket_id(record)
         if ticket is None or not has_body_type(record, Intent):

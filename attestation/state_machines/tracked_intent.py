@@ -61,17 +61,17 @@ class TrackedIntent:
     """The requesting node's state for one intent, from its submission to its decision.
 
     Attributes:
-        considered: the IDs of the records that vote requests have relied on, and of any revocations or similar records
-            against them.
-        watched: additional IDs and names, such as missing records and the inputs' owners. A new record that refers to
-            one of them may affect the intent.
+        considered: the IDs of the supporting records that the intent's vote requests have used, plus any revocations or
+            similar records against them.
+        watched: other IDs and names to watch for, such as those of missing records and of the inputs' owners. A new
+            record that refers to one of them may affect the intent.
         together: whether the outputs must be written together. If so, a permit isn't used while some outputs are still
             waiting.
         awaits_vouchers: whether the first vote request is waiting for vouchers and nothing else.
         waits_until: the deadline for votes. It is extended when a voter is sent lineage records that it lacked.
-        resent: for each member, the IDs of the records that it lacked and was sent for the current vote request.
-        newly_reachable: the members that became reachable since the last vote request, or `None` if no new records or
-            connections have been reported since then.
+        resent: for each member, the IDs of the missing records that were sent to it for the current vote request.
+        newly_reachable: the members that became reachable since the last vote request. An empty set means that only new
+            records arrived, and `None` means that nothing changed.
     """
 
     intent: VerifiedRecord[Intent]
@@ -123,9 +123,10 @@ class TrackedIntent:
         return now - self.intent.header.at > VOTE_REQUEST_AGE_S_MAX
 
     def is_from_future(self, now: float) -> bool:
-        """Check whether the intent or its last vote request was timestamped by a clock that was ahead.
+        """Check whether the intent or its last vote request has a future timestamp, because a clock was ahead.
 
-        In that case, a later request can't use the current time, because request times must increase.
+        In that case, the next vote request can't use the current time, because each request's timestamp must be later
+        than the last.
         """
         last_t = self.ask.body.t if self.ask is not None else 0
         return max(self.intent.header.at, last_t, self.after) > now + VOTE_REQUEST_PAST_S

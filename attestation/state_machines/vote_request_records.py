@@ -77,10 +77,10 @@ class VoteRequestRecords:
 
     Attributes:
         listed: the records that the request lists explicitly, by ID, up to `DEPENDENCY_RECORDS_MAX`.
-        lineage: the lineage of the intent's inputs, by ID. Empty if the request lists these records explicitly.
-        watched: IDs and names to watch for, because a new record that refers to one may affect the intent. They
-            identify the intent, its missing records, its inputs' owners, its code, its kind of attestation evidence,
-            and the coalitions whose vouchers it needs.
+        lineage: the lineage records of the intent's inputs, by ID. Empty if those records are in `listed` instead.
+        watched: IDs and names that trigger a recheck of the intent if a new record refers to them. They identify the
+            intent, missing records, the inputs' owners, the step's code, the kind of attestation evidence, and any
+            coalitions that must supply vouchers.
         epochs: the epochs of other coalitions that are needed to verify the vouchers, by ID.
     """
 
@@ -107,14 +107,16 @@ def gather_supporting_records(
     At most `DEPENDENCY_RECORDS_MAX` records are listed, in this order:
 
     1. The requester's credentials.
-    2. The `offered` records.
-    3. The lineage of the inputs, but only if it has a gap or the coalition uses the first protocol version.
-    4. The owners' newest rules.
+    2. The records in `offered`.
+    3. The inputs' lineage records. These are listed individually only if some are missing, or if the coalition uses the
+       first protocol version.
+    4. The newest policy of each owner of the inputs.
     5. Vouchers.
-    6. Approvals and other support, with the space shared fairly among members.
+    6. Approvals and other supporting records, with the remaining space shared fairly among the members that signed
+       them.
 
-    Revocations, failure reports, and the like are omitted. So are credentials that are distrusted because the node was
-    restored from a backup.
+    Revocations, failure reports, and the like are omitted. So are credentials that the node temporarily distrusts
+    because it was restored from a backup.
 
     Args:
         offered: the records that came with the intent, such as a launch ticket or attestation evidence.
@@ -186,13 +188,13 @@ def _list_candidate_records(
 ) -> list[AnyRecord]:
     """Return the records that may help an intent, such as approvals, reviews, and transitions, most useful first.
 
-    Some kinds of record are omitted if they, or their signer's credentials, are affected by a revocation, a conflicting
-    record, or the like:
+    A record is *challenged* if a revocation, a conflicting record, or the like affects it or its signer's credentials.
+    The result omits the following:
 
-    - Owners' waivers of consent, code reviews, and authorship statements.
-    - Reference values and hardware vendors' files, from version 3 of the evaluation rules on.
-
-    Revoked check results for the inputs are also omitted.
+    - Challenged code reviews and statements of who wrote the code.
+    - Challenged transitions in which an owner waives its right to consent.
+    - Challenged reference values and hardware vendors' files, from version 3 of the evaluation rules on.
+    - Revoked check results for the inputs.
     """
     observations = filter_by_body_type(Observation, record_set.list_by_subject(intent.id))
     # Declined approvals are informational, and aren't evidence.
@@ -224,14 +226,15 @@ def _list_candidate_records(
 
 
 def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSet, t: int) -> list[AnyRecord]:
-    """Return the unexpired authorship statements and reviews about an intent's code.
+    """Return the unexpired records of who wrote and who reviewed an intent's code.
 
-    Authorship statements come first, because they limit who can review. A statement or review is omitted in any of
-    these cases:
+    Authorship records come first, because an author may not review their own code. A record is omitted in any of these
+    cases:
 
-    - It is redundant, because the same signer has said the same about the same outputs in records that expire later.
-    - It is distrusted because the node was restored from a backup.
-    - It, or its signer's credential, is affected by a revocation, a conflicting record, or the like.
+    - It is redundant, because the same signer made the same statement about the same outputs in records that expire
+      later.
+    - The node temporarily distrusts it, because the node was restored from a backup.
+    - A revocation, a conflicting record, or the like affects the record or its signer's credential.
     """
     covered: dict[bytes, set[str]] = {}
     statements_by_id: dict[bytes, VerifiedRecord[Observation]] = {}
@@ -261,12 +264,13 @@ def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSe
 def _limit_to_adverse_budget(
     records: Iterable[AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
-    """Drop supporting records that would bring too many revocations and similar records into a vote.
+    """Drop supporting records that would force a vote to list too many revocations and similar records.
 
-    A vote must list the revocations that apply to the records in its request, and the request is refused if there are
-    too many. A member could exploit that by supporting an intent and then revoking its own records. The selected
-    records may therefore bring in at most `ADVERSE_RECORD_BUDGET` such records in total. At most
-    `DEPENDENCY_RECORDS_MAX` supporting records are considered per member.
+    A vote must list every revocation of the supporting records, and the step is refused if there are too many. A member
+    could therefore block a step by signing many supporting records and then revoking them.
+
+    To prevent that, the selected records may have at most `ADVERSE_RECORD_BUDGET` revocations and similar records
+    against them in total. At most `DEPENDENCY_RECORDS_MAX` supporting records are considered per member.
     """
     budget = ADVERSE_RECORD_BUDGET
     count_by_member: Counter[str] = Counter()
@@ -333,9 +337,10 @@ def _list_attestations(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
 def _select_reference_values(
     chosen: Mapping[bytes, AnyRecord], record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
-    """Return the publishers' reference values for the attested software, and then for its kind of hardware.
+    """Return the published reference values that are relevant to a step's attestation evidence.
 
-    The hardware values are sorted newest first, with those that contain root certificates ahead of the rest.
+    Values that match the step's software come first, followed by values for its kind of hardware. Among the hardware
+    values, those with root certificates come first, and then the newest.
     """
     evidence, publishers = _list_attestations(chosen), record_set.epoch.body.publishers
     published = [r for r in record_set.list_by_type(ReferenceValues) if r.member in publishers]
@@ -349,9 +354,10 @@ def _select_reference_values(
 def _select_endorsements(
     chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
-    """Return the hardware vendor endorsements that the requester or a publisher has published for the evidence.
+    """Return the hardware vendors' files, such as certificates, for verifying a step's attestation evidence.
 
-    If there are too many, those that the evidence needs are chosen first, and then the newest.
+    A file must have been published by the requester's organization or by a publisher of reference values. If there are
+    too many files, those that the evidence needs are chosen first, and then the newest.
     """
     kinds = {body.type for body in _list_attestations(chosen)} - {"software"}
     authors = {intent.member, *record_set.epoch.body.publishers}

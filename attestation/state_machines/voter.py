@@ -162,11 +162,13 @@ class Voter:
         return max(needed - len(others & self._synced_members), 0)
 
     def handle(self, now: int, event: VoteRequestArrived) -> tuple[Effect, ...]:
-        """Admit a vote request and its attached records, and return the effects that respond with a vote or decline.
+        """Process a vote request, and return the actions (effects) that respond with a vote or an abstention.
 
-        Apply the effects in order. A forbidden step gets a refusing vote. A decline is an abstention, for example
-        because records are missing or the request's time is too far from `now`, which is this node's clock in seconds.
-        Admitted records are stored in either case.
+        The caller must perform the actions in order. A step that the rules forbid gets a vote to refuse. The node
+        abstains (declines) if it can't vote, for example because records are missing. It also abstains if the request's
+        time is too far from `now`, this node's clock in seconds.
+
+        In either case, the request and its attached records are stored if they pass verification.
         """
         vote_request_id = event.ask.id
         admission = self._record_set.admit((*event.attached, event.ask), event.source)

@@ -38,8 +38,9 @@ def iter_valid_vouchers(record_set: RecordSet, carrier: str, t: int) -> Iterator
 
     - It was issued for this coalition and this carrier.
     - It hasn't expired, and hasn't been disqualified, for example by a revocation.
-    - It is signed by a quorum of a coalition that this coalition's policy recognizes at `t`.
-    - The policy identifies that coalition by an epoch, and the voucher's chain of epochs includes that epoch.
+    - A quorum of the source coalition signed it.
+    - At time `t`, this coalition's policy accepts vouchers from the source coalition.
+    - Its chain of epochs includes the source coalition's epoch that this policy specifies.
     """
     governance = record_set.get_governance()
     unexpired_ids = [i for expiry, _, i in reversed(record_set.vouchers.get(carrier, ())) if t < expiry]

@@ -64,9 +64,10 @@ generation of ancestors.
 
 @dataclass(frozen=True, slots=True)
 class CrossingCheck:
-    """A carrier's own check of data that it transfers to another coalition.
+    """A carrier's own check of whether data that it transfers to another coalition can get a voucher.
 
-    `objection` is the reason why the data gets no voucher, if any. `onward` lists where the data may be forwarded.
+    `objection` is the reason why the data gets no voucher, if any. `onward` lists the third coalitions to which the
+    destination coalition may forward the data.
     """
 
     crossing: VoucherCandidate
@@ -169,10 +170,10 @@ def _is_signature_decodable(signature: VoucherSignature) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class VoucherPlanner:
-    """The voucher logic of a carrier, which belongs to a source coalition and to a coalition that recognizes it.
+    """The logic with which a carrier obtains vouchers for data that it moves from one coalition to another.
 
-    `lower` has the records of the source coalition, and `upper` those of the destination coalition. `identity` signs in
-    the destination coalition.
+    `lower` has the records of the source coalition, and `upper` has those of the destination coalition. `identity` is
+    the carrier's signing identity in the destination coalition.
     """
 
     lower: RecordSet
@@ -182,12 +183,14 @@ class VoucherPlanner:
     def check_crossings(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
         """Check whether data can get a voucher, running the same checks as the members that will be asked to sign.
 
-        Return one result for each item of data in `crossings`, keyed by the digest under which a voucher would list the
-        item. A result contains the objection, if any, and the further coalitions to which the data may be forwarded.
-        Such a coalition is included if a member of the destination coalition wants to forward data there, and all
-        owners other than the carrier agree.
+        `crossings` contains the items of data to transfer. Return one result per item, keyed by the digest that
+        identifies the item in a voucher.
 
-        Nothing is returned until the source coalition's policies have arrived.
+        Each result contains the reason why the item can't get a voucher, if any. It also lists the third coalitions to
+        which the data may be forwarded. A third coalition is listed if a member of the destination coalition wants to
+        forward data there, and all owners other than the carrier agree.
+
+        The mapping is empty until the source coalition's policies have arrived.
         """
         governance, to = self.lower.get_governance(), self.upper.epoch.coalition
         if governance is None:
@@ -212,10 +215,10 @@ class VoucherPlanner:
         return checks
 
     def _list_onward_destinations(self, now: int) -> set[Destination]:
-        """Return the further coalitions to which members of the destination coalition have agreed to forward data.
+        """Return the third coalitions to which members of the destination coalition have agreed to forward data.
 
-        A voucher lists only coalitions from this set. It therefore doesn't reveal any other transfers that the source
-        coalition's owners allow.
+        A voucher can allow forwarding only to these coalitions. This keeps the voucher from revealing which other
+        transfers the data's owners allow.
         """
         by_member: dict[str, list[Destination]] = {}
         for transition in sorted(
@@ -236,12 +239,14 @@ class VoucherPlanner:
     ) -> list[SignedRecord]:
         """Sign revocations for this member's vouchers that are no longer justified, without publishing them.
 
-        A currently valid voucher is revoked if some of its data failed the latest check, or if it allows forwarding to
-        a coalition that the owners don't agree to.
+        `checks_by_entry` contains the latest result of checking each item of vouched data. A valid voucher is revoked
+        in either of these cases:
+
+        - One of its items failed the check.
+        - It allows forwarding the data to a third coalition, and the owners don't agree to that.
 
         Args:
-            doubtful_vouchers: the IDs of vouchers that must also be revoked if some of their data wasn't checked at
-                all.
+            doubtful_vouchers: the IDs of vouchers that must also be revoked if one of their items has no check result.
         """
         body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
         for voucher in iter_valid_vouchers(self.upper, self.identity.member, now):
@@ -299,9 +304,10 @@ class VoucherPlanner:
         return [*chain, self.identity.create_record("voucher", body, now, subject=(pending.epoch.coalition,))]
 
     def list_unpublished_epochs(self, now: int) -> list[SignedRecord]:
-        """Return the source coalition's epoch records that this member hasn't published in the destination coalition.
+        """Return the source coalition's epochs that this carrier has yet to publish in the destination coalition.
 
-        The list is empty before the first voucher, so the destination coalition learns of no epochs until then.
+        The list is empty until the first voucher has been published, so that the destination coalition learns nothing
+        about those epochs before then.
         """
         lower = self.lower.epoch.coalition
         is_known = any(
@@ -331,9 +337,9 @@ class VoucherPlanner:
 
 
 def _batch_crossings(checks_by_entry: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
-    """Split cross-coalition inputs into batches, one for each voucher statement.
+    """Split the data to be transferred to another coalition into batches, each of which gets one voucher.
 
-    The inputs in a batch have the same onward destinations, and fit in one network frame.
+    All items in a batch may be forwarded to the same third coalitions, and together they fit in one network frame.
     """
     batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
     for entry, check in sorted(checks_by_entry.items(), key=lambda item: (sorted(item[1].onward), item[0])):

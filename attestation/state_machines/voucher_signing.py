@@ -88,16 +88,16 @@ class VoucherChecker:
         self._valid_vouchers: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
     def find_objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
-        """Return the reason not to vouch for transferring some versions to the coalition `to`, or `None` if none.
+        """Return the reason not to vouch for transferring some versions to the coalition `to`, or else `None`.
 
-        The versions must have valid records, and must have the owners, classes, and restrictions that the carrier
-        states. Neither they nor their direct inputs may be tainted or have a reported problem. In addition, every owner
-        must consent:
+        The versions must have valid records. Their owners, classes, and restrictions must match the carrier's
+        description. Neither the versions nor their direct inputs may be tainted or have a reported problem. In
+        addition, every owner must consent:
 
         - The carrier consents by requesting the voucher.
-        - Another member consents with a valid transition of the type `cross`.
-        - Owners in an upstream coalition consent if every voucher for their data allows forwarding it to the
-          destination.
+        - Another member consents by publishing a transition that allows the transfer (type `cross`).
+        - Some of the data may have come from a third coalition. Its owners consent if every voucher for that data
+          allows forwarding it to `to`.
         """
         record_set, governance = self._record_set, self._governance
         dependency_records, missing_ids = collect_lineage(crossing.versions, record_set.get)
@@ -125,9 +125,10 @@ class VoucherChecker:
         return None
 
     def find_missing_voucher(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
-        """Return a deferral if the consent of another coalition's owners is unknown for lack of a voucher.
+        """Return a reason to defer if `versions` contain another coalition's data and its voucher is missing.
 
-        This applies only if `owner` is the placeholder name that stands for that coalition's owners.
+        Without that voucher, it is unknown whether the data's owners consent. Records represent those owners with one
+        placeholder name. The result is `None` unless `owner` is that name.
         """
         upstream = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
         return next(
@@ -163,10 +164,13 @@ class VoucherChecker:
         return self._consent_cache[owner, to]
 
     def _collect_upstream_vouchers(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
-        """Return the vouchers for the data from other coalitions that `versions` are derived from.
+        """Return the vouchers for any data from other coalitions in the lineage of `versions`.
 
-        Each item is a pair. The first element is the placeholder name that stands for the other coalition's owners. The
-        second is the voucher, a `Finding` if the voucher is missing, or `None` if the data can't have a voucher.
+        Each item is a pair:
+
+        1. The placeholder name that represents the other coalition's owners in this coalition's records.
+        2. The voucher. This is a `Finding` (a reason to defer) if the voucher is missing, or `None` if the data can't
+           have one.
 
         The list is empty if an ancestor's record is missing. The vouchers are also added to `self.vouchers`.
         """
@@ -213,8 +217,11 @@ class VoucherChecker:
     ) -> list[tuple[str, str, VoucherKey | None]]:
         """Return the inputs from other coalitions in the lineage of `versions`.
 
-        Each item is a tuple of the placeholder name for the other coalition's owners, the asset that the data was
-        imported into, and the lookup key of its voucher. The result is empty if the record of any ancestor is missing.
+        The result is empty if the record of any ancestor is missing. Each item is a tuple of:
+
+        - The placeholder name that represents the other coalition's owners in this coalition's records.
+        - The asset that the data was imported into.
+        - The key under which to look up the data's voucher.
         """
         upstream_crossings, to_visit, is_complete = (
             list[tuple[str, str, VoucherKey | None]](),
@@ -263,10 +270,10 @@ def find_reason_to_decline(
 ) -> DeclineFrame | None:
     """Return why this member declines to sign a voucher, or `None` if the member's own records support it.
 
-    All of the following must be true:
+    The member signs only if all of the following are true:
 
     - The voucher is for the current epoch, and expires within `VOUCHER_S` seconds.
-    - It lists exactly the transfers of data in `crossings`.
+    - It lists exactly the items in `crossings`, which describes the data to be transferred.
     - Each transferred version has valid records, and is neither invalidated nor tainted.
     - Each version has the owners, classes, and restrictions that the voucher states.
     - All owners except the carrier consent to the transfer, and to any further forwarding that the voucher allows.

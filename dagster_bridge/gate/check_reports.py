@@ -59,12 +59,12 @@ class CheckReporter:
     def submit_result(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
         """Report an asset check's result to the node, or queue it until the checked version is written.
 
-        If this op materializes the checked asset, the result applies to the new versions, and is queued until one is
-        written. Otherwise, the result is reported immediately for each version of that asset that the step has read or
-        written.
+        If this op materializes the checked asset, the result applies to the newly written data. It is queued if that
+        data hasn't been written yet. For any other asset, the result is reported immediately, once for each version
+        that the step has read or written.
 
-        If a queued result is a blocking check that failed with severity `ERROR`, a later call to
-        `require_no_blocking_failure` raises an error for that asset.
+        A queued result can block the write. If it is a blocking check that failed with severity `ERROR`, a later call
+        to `require_no_blocking_failure` raises an error for that asset.
 
         Returns:
             `False` if the result doesn't apply to any version that this op has verified or is writing.

@@ -23,9 +23,9 @@ from comity.steps.tables.formats import is_table
 def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> None:
     """Reload a graph-backed asset's inputs, so that its outputs can be checked for copies of classified columns.
 
-    This runs in the op that produces the outputs. The inputs may have been loaded by other ops in other processes, so
-    their values aren't available here. Only those inputs are reloaded, and only if some input may have a classified
-    column. A failed load logs a warning.
+    This runs in the op that produces the outputs. It reloads just the inputs that other ops in the graph load, because
+    those ops may have run in other processes. Nothing is reloaded unless some input may have a classified column. A
+    failed load logs a warning.
     """
     if not dict(step.get_op_outputs(context)):
         return

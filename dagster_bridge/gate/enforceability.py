@@ -65,14 +65,16 @@ def require_enforceable(
 ) -> None:
     """Refuse a step before it runs if its permit can't be enforced on one of its outputs.
 
-    For an op in a graph, the graph's outputs are checked too. The check uses the predicted type of the function's
-    return value. Two cases are accepted here and checked later: the type is unknown, or the output uses an IO manager
-    that this op doesn't have. An output is skipped if the `get_output_permit` callback returns `None` for it.
+    The check is based on a prediction of the type that the step's function will return. For an op in a graph, the
+    graph's outputs are checked too.
+
+    An output is skipped if the `get_output_permit` callback returns `None` for it. An output is checked later instead
+    if its type is unknown, or if its IO manager is available only to another op in the graph.
 
     Raises:
-        WriteRefused: if the permit withholds data that Comity can't remove from a value of that type. Also raised if
-            Comity must inspect the columns but has nothing to inspect, because no location is declared and the value is
-            `None`, a number, a string, bytes, or a path.
+        WriteRefused: if the permit withholds data that Comity can't remove from a value of the predicted type. Also
+            raised if Comity must inspect the output's columns but can't reach the data. That happens if the asset has
+            no declared location and its function returns `None`, a number, a string, bytes, or a path.
     """
     for producer in iter_step_producers(context):
         under_permit = get_output_permit(producer.key)

@@ -73,7 +73,8 @@ class EngineInput:
     def is_likely_engine_table(self) -> bool:
         """Check whether the input is probably a database table, because it declares a table or is a dbt model.
 
-        If so, it is worth asking the node how the input was hashed before an IO manager loads all of its rows.
+        Such a table may be verifiable inside its database. It is therefore worth asking the node how the table was
+        hashed before an IO manager loads all of its rows.
         """
         return self.is_declared or DBT_ID in get_asset_metadata(self.context, self.key)
 
@@ -91,10 +92,10 @@ class EngineInput:
             self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
 
     def require_current_view(self, partitions: Iterable[str]) -> None:
-        """Raise `ReadRefused` if the input is a database view whose sources changed after the view was recorded.
+        """Raise `ReadRefused` if the input is a database view whose source tables changed after it was recorded.
 
-        Changed sources are tolerated for a partition whose content was verified against its digest. A view is always
-        refused if this step rematerializes one of the view's sources.
+        The change is tolerated for a partition of the view that still matches its recorded digest. However, the view is
+        always refused if the current step itself rematerializes one of the source tables.
         """
         graph = self.context.job_def.asset_layer.asset_graph
         views, sources = trace_view_sources(graph, self.key)
@@ -143,9 +144,9 @@ class EngineInput:
         the table that the asset declares. If none is available, the input remains unverified.
 
         Returns:
-            `True` if the input's recorded digests are of a database or Spark table, or if it has no digests but
-                declares a table, even if the input remains unverified. Otherwise `False`, for example if the digests
-                are of the loaded value.
+            Whether the input is a database or Spark table, even if it remains unverified. This is determined by how the
+                digests in its records were computed. If the records have no digests, it is true if the asset declares a
+                table.
 
         Raises:
             `StepError`: if the table doesn't match a record or doesn't exist.
@@ -196,10 +197,12 @@ class EngineInput:
     def load(self, manager: Any, input_context: dg.InputContext) -> object:
         """Load an input through its IO manager, unless that would return data other than the verified table.
 
+        Comity's IO managers and Dagster's file and in-memory IO managers keep their own data, and don't read an asset's
+        declared database table. For an asset that is verified in such a table, they may load only one thing: a
+        non-tabular value that the asset's function returned after writing the table directly.
+
         Raises:
-            ReadRefused: if the input's digest is of a declared database table, but the IO manager stores its own
-                separate data. That is true of Comity's IO managers and of the file and in-memory IO managers. As an
-                exception, they may load a non-tabular value that a function returned after writing its table directly.
+            ReadRefused: if one of those IO managers would load anything else for such an asset.
         """
         media_types = [media_type for media_type in self.media_types.values() if media_type]
         if not media_types or not self.is_declared:
@@ -243,8 +246,9 @@ class EngineInput:
 
         Raises:
             ReadRefused: if a partition fails verification.
-            InputMissing: if the table is missing, although its recorded digest was computed in a database or Spark. If
-                the digest was computed elsewhere, a missing table is no error, and the input remains unverified.
+            InputMissing: if the table is missing and its recorded digest was computed in a database or Spark. Any other
+                kind of digest suggests that an IO manager stores the data elsewhere, so the input is just left
+                unverified.
         """
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (

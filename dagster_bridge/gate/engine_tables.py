@@ -55,9 +55,9 @@ class EngineTables:
 
     Attributes:
         data: The declared data locations, keyed by asset name pattern.
-        is_trial: Whether this is a trial, in which a developer runs the project locally with production's connections.
-        snapshots: Each asset's permit and the result of `inspect_table_before_step`, retained until the table is
-            checked again after execution.
+        is_trial: Whether a developer is running the project locally with production's database connections.
+        snapshots: For each asset, its permit and the state of its table before the step ran. These are retained until
+            the table is checked again after the step.
     """
 
     data: Mapping[str, DataLocation]
@@ -171,13 +171,14 @@ class EngineTables:
     ) -> PublishResult:
         """Run a query and write its result to the asset's table, with the permit applied.
 
-        Without a permit, the whole result is written. The `note` callback is passed on to
-        `comity.steps.engines.publishing.publish_query`. If the write is refused, the table is left unchanged.
+        Without a permit, the whole result is written. If the write is refused, the table is left unchanged. The
+        optional `note` callback receives a database engine and a SQL string (see
+        `comity.steps.engines.publishing.publish_query`).
 
         Raises:
-            WriteRefused: if a developer is running the project locally with production's connections, if the query
-                fails, or if its result doesn't fit the table or the permit. With a permit, it is also raised if the
-                query reads an asset that is not an input, or if the partitions need restrictions that one query can't
+            WriteRefused: if the query fails, or its result doesn't fit the table or the permit. Also raised in a local
+                development run that uses production's connections. With a permit, there are two more cases: the query
+                reads an asset that is not an input, or the partitions need restrictions that a single query can't
                 apply.
         """
         from comity.steps.engines.publishing import publish_query
@@ -322,9 +323,10 @@ def hash_dataset_location(dataset: DatasetLocation | None) -> str:
 
 
 def require_uniform_restrictions(permitted: Sequence[PermittedOutput]) -> None:
-    """Raise `UnwritableError` unless a single query can be restricted for all of the given partitions.
+    """Raise `UnwritableError` unless one query can apply the permit to all of the given partitions at once.
 
-    The partitions must have the same obligations, and each obligation must apply to individual rows.
+    The partitions must have the same obligations. Each obligation must also work row by row, as a mask does and a
+    minimum group size doesn't.
     """
     is_same = all(
         (output.obligations, output.values) == (permitted[0].obligations, permitted[0].values)

@@ -51,8 +51,10 @@ def check_non_tabular_export(
 ) -> None:
     """Check a closed export whose function returned no table, which leaves Comity no data to inspect.
 
-    Such an export is allowed only if all of the step's inputs are closed exports too. If the asset isn't an export
-    and no other asset reads it, this function only reports the asset's columns to the node.
+    Such an export is allowed only if all of the step's inputs are closed exports too.
+
+    This function is also called for other outputs, which it never refuses. If such an output isn't an export and no
+    other asset reads it, the function reports its columns to the node.
 
     Raises:
         WriteRefused: if the export has an input that isn't a closed export. The asset's function has already run at
@@ -156,7 +158,8 @@ class AuditModeStep:
     def build_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Return the command that runs dbt in audit mode, wrapped so that it reports the columns of exports.
 
-        The command is wrapped only if it would run the dbt that is installed in this Python environment anyway.
+        The wrapper runs the dbt from this Python environment. If the original command refers to a different dbt
+        installation, it is therefore returned unchanged.
         """
         keys = context.assets_def.keys if context.assets_def is not None else ()
         exports = {

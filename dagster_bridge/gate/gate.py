@@ -199,9 +199,10 @@ class Gate:
         The function may run if the step is permitted or ungoverned.
 
         Raises:
-            GovernanceFailure: if `get_governed_step` raises, an input fails verification, or the permit can't be
-                enforced on an output. Even without a policy, it is also raised if a developer's local trial run may
-                write to any database or Spark table, because the table could be production's.
+            GovernanceFailure: if the step doesn't get its permit (see `get_governed_step`), an input fails
+                verification, or the permit can't be enforced on an output. Also raised if a developer's local run may
+                write to a database or Spark table, which could be production's. That last check applies even to an
+                ungoverned step.
         """
         context = get_current_step()
         if context is None:
@@ -240,9 +241,10 @@ class Gate:
         ).inspect_result(event)
 
     def inspect_output(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
-        """Search an output for copies of classified columns, and return the output to store.
+        """Search an output for values copied from classified input columns, and return the output to store.
 
-        Under a permit, a copy may narrow the permit. In audit mode, the values are used only to give advice.
+        If such values are found, the step's permit may be replaced by a stricter one. In audit mode, the output is
+        inspected only in order to give advice.
         """
         step = self.get_governed_step(context)
         key = context.step.step_output_named(output.output_name).properties.asset_key
@@ -321,13 +323,16 @@ class Gate:
     def get_governed_step(self, context: StepExecutionContext) -> GovernedStep | None:
         """Return the current step with the node's decision, which is requested once per attempt and then cached.
 
-        If only the step's inputs are governed, the result has no permit. The result is `None` for an ungoverned step,
-        inside the `ungoverned_tests` context, and for a pooled query, which requests its own permit.
+        If only the step's inputs are governed, the result has no permit. The result is `None` in these cases:
+
+        - The step is ungoverned.
+        - The step runs inside the `ungoverned_tests` context manager.
+        - The step is a pooled query, which requests its own permit.
 
         Raises:
             GovernanceFailure: if the step is refused, is still deferred, or can't get a required decision. Also raised
-                if a development run could overwrite production data. That applies to a run under a local node's policy,
-                and to a preview run without a permit.
+                if the step could overwrite production data during development: either on a local node that has a
+                policy, or in a preview without a permit.
         """
         if is_in_test_mode(context):
             return None
@@ -402,10 +407,13 @@ class Gate:
         return self._client
 
     def is_any_governed(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
-        """Check whether any of `assets` is on the node's list of governed assets, or return `None` if there is no list.
+        """Check whether any of `assets` is governed, according to the list of governed assets that the node keeps.
+
+        Return `None` if no such list is available.
 
         Args:
-            outputs: The assets that the step materializes, if the check is for a whole step.
+            outputs: The assets that a step materializes. Pass these to check whether a policy is enforced for that step
+                as a whole.
 
         Raises:
             `ConfigError`: if the list can't be read.
@@ -425,11 +433,11 @@ class Gate:
     def _require_safe_preview_writes(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
         """Raise `StepRefused` if a preview step that has no permit could overwrite production data.
 
-        A step could do so if it materializes an asset, or if it stores a result in production's location. There are two
-        exceptions:
+        A step could do so if it materializes an asset, or if it stores a result in production's location. This check is
+        skipped in two cases:
 
-        - The project passes `preview_writes="allow"`.
-        - The step runs under a local node's policy, in which case `check_step_on_local_node` checks it instead.
+        - The project passes `preview_writes="allow"` to `govern`.
+        - The step runs on a local node that has a policy. `check_step_on_local_node` checks such a step instead.
         """
         options = self.resolve_options(context)
         preview = step.response.apart if step is not None else options.preview
@@ -469,12 +477,13 @@ class Gate:
     def _request_decision(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
         """Request the node's decision on a step and wait for it, or return `None` if the step runs ungoverned.
 
-        If no decision can be obtained, the step still runs in two cases:
+        If no decision can be obtained, the step may still run:
 
-        - The node is unreachable or a setting is invalid, but the node's list of governed assets shows that no policy
-          is enforced for the step. The list shows this if all outputs are in audit mode, or if no output or upstream
-          asset has an enforced policy. A worker has no local list, so it always fails if it can't reach its node.
-        - The node reports an error other than denying the request, and all outputs are in audit mode.
+        - If the node is unreachable or a setting is invalid, Comity consults the list of governed assets that the node
+          saved locally. The step runs if all of its outputs are in audit mode, or if no policy is enforced for any
+          output or upstream asset. A worker has no local list, so it always fails if it can't reach its node.
+        - If the node responds with an error, the step runs if all of its outputs are in audit mode. This doesn't apply
+          if the node denied the request.
 
         Raises:
             `StepError`: if the step is refused, is still deferred, or can't get a required decision.
@@ -607,9 +616,10 @@ def _get_error_outcome(error: BaseException) -> str:
 def _downgrade_run_outcome(context: StepExecutionContext, outcome: str) -> None:
     """Write a step's outcome to the run's `comity/outcome` tag if it is worse than the run's current outcome.
 
-    Only the launch gate creates the tag, and nothing happens if the tag is missing. The outcome can change after
-    launch, because steps that read results from the same run are decided when they start, and a permitted step may
-    still fail.
+    The launch gate sets this tag when it launches the run. Without the tag, this function does nothing.
+
+    The outcome can get worse after launch for two reasons. A step that reads another step's output is decided only when
+    it starts, and a permitted step may still fail.
     """
     if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_WORST_FIRST:
         return
