@@ -147,8 +147,8 @@ class FrameReader:
     def _decode_large_frame(self, body: memoryview) -> Frame | None:
         """Decode a frame that has a large payload, copying the payload only once.
 
-        Return `None` unless `body` ends with a payload that is at least `_LONG_BYTES_MIN` long and within the size
-        limit.
+        `body` is the frame's encoded bytes. Return `None` if this fast path doesn't apply: the frame must end with a
+        payload of at least `_LONG_BYTES_MIN` bytes, and that payload must not exceed the reader's maximum size.
         """
         if len(body) < _LONG_BYTES_MIN:
             return None

@@ -49,8 +49,11 @@ class HandshakeRateLimiter:
     def try_admit_connection(self, address: str) -> bool:
         """Check whether a connection from this IP address may start a handshake now, and count it if so.
 
-        Each member's address has its own rate limit. All other addresses draw on two shared limits. One is reserved for
-        an address's first `ATTEMPTS_MAX` attempts, and the other is open to any attempt.
+        An address from which a member has authenticated has its own rate limit. All other addresses share two limits:
+
+        - One is reserved for the first `ATTEMPTS_MAX` attempts from each address, so that a flood can't lock out
+          newcomers.
+        - The other is open to any attempt.
         """
         source = _normalize_source_address(address)
         if source in self._member_limiters:

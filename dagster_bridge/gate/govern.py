@@ -242,11 +242,11 @@ def _check_definitions(definitions: object) -> None:
 def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
     """Install the permit check (the gate) on every op, and patch Dagster to call it.
 
-    The gate's settings are also saved in the definitions' metadata, for the run launcher to read.
+    The gate's settings are also saved in the definitions' metadata, for the run launcher to read. In a notebook, where
+    cells are often rerun, any earlier gate on an op is replaced.
 
     Raises:
-        `ConfigError`: if an op is already governed with different options. In a notebook, the old gate is replaced
-            instead.
+        `ConfigError`: if, outside of a notebook, an op is already governed with different options.
     """
     install_step_hooks(ProjectStores())
     install_mapping_hook()
@@ -287,8 +287,8 @@ def _resolve_node_location(
 def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
     """Hash the code that called `govern`, and record the installed packages.
 
-    Returns the measurement and the project's entry-point file, which is the starting point for finding each asset's
-    source files. The file is `None` if the project has no entry point, and in a `comity dev` trial run.
+    Returns the measurement and the project's entry-point file, from which Comity later finds each asset's source files.
+    The file is `None` if the project has no entry point, or if `comity dev` called `govern` on the project's behalf.
     """
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)

@@ -149,7 +149,7 @@ class GovernedStep(StepLifecycle):
 
     @property
     def withholds_data(self) -> bool:
-        """Whether the step's functions see values that its outputs are not allowed to contain."""
+        """Whether the step's outputs are restricted, meaning that its code sees values that they may not contain."""
         return (
             self._has_seen_withheld
             or self.response.outcome == "restrict"
@@ -217,11 +217,11 @@ class GovernedStep(StepLifecycle):
     def require_storable(
         self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, *, has_value: bool
     ) -> list[PermittedOutput]:
-        """Check that an output may be written to one of the project's own stores, and return its permitted partitions.
+        """Check that an output may be written outside Comity's IO managers, and return its permitted partitions.
 
         Raises:
-            WriteRefused: if the output must be isolated from production and the store can't do that, or if it would
-                have no content hash and the `govern` options don't allow that.
+            WriteRefused: if the output must be isolated from production and its store can't do that. Also raised if the
+                output would have no content hash and the `unbound_writes` option of `govern` doesn't allow that.
         """
         asset = get_step_asset_id(context, key)
         self.require_in_place_write_allowed(asset, describe_output_writer(context, output_name))
@@ -236,8 +236,8 @@ class GovernedStep(StepLifecycle):
     def get_output_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
         """Return the part of the permit that applies to an asset, with the asset's declared columns and location.
 
-        Each partition is permitted separately, so one partition stands in for the asset. A restricted partition is
-        chosen if there is one. Returns `None` if no partition is permitted.
+        The permit has separate terms for each partition, and this method returns those of one representative partition.
+        It prefers a partition that has data withheld. Returns `None` if no partition is permitted.
         """
         outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
         if not outputs:
@@ -256,8 +256,9 @@ class GovernedStep(StepLifecycle):
     def require_in_place_write_allowed(self, asset: str, writer: str) -> None:
         """Raise `WriteRefused` if an output must be kept out of production, but its store would write it there.
 
-        Dry runs, sampled runs, and isolated runs are always refused. Previews are refused unless `govern` was called
-        with `preview_writes="allow"`. The `writer` argument describes the store in the error message.
+        Call this only for a store that can't isolate outputs. A write to such a store is always refused in a dry run, a
+        sampled run, or an isolated run. In a preview, it is refused unless `govern` was called with
+        `preview_writes="allow"`. The `writer` argument describes the store in the error message.
         """
         if self.response.way != "staged":
             raise WriteRefused(
@@ -288,8 +289,8 @@ class GovernedStep(StepLifecycle):
     ) -> None:
         """Check that an output may be written without a content hash, and raise `WriteRefused` if it may not.
 
-        Nobody could verify such data, so the output is refused if a policy may cover it or any upstream asset. The
-        `unbound_writes` option of `govern` allows two exceptions:
+        Nobody could verify such data. By default, it is therefore refused if the asset or any of its upstream assets
+        may be governed. The `unbound_writes` option of `govern` can relax this:
 
         - `"allow"` accepts the output.
         - `"recorded"` accepts the output if the node can write a record stating that there is no hash.
@@ -336,11 +337,11 @@ class GovernedStep(StepLifecycle):
             raise StepRefused(str(exc), [cause], self.response) from exc
 
     def redact_result(self, result: object) -> object:
-        """Return the part of a function's result that Dagster may see.
+        """Return a step function's result without the metadata that Dagster must not log.
 
-        If data is withheld or sealed, the result's metadata is removed, because it could reveal that data. An output's
-        metadata is the exception, because the IO manager needs it. `ProjectStores.redact_for_log` removes that metadata
-        later, before Dagster logs the output.
+        If data is withheld or sealed, the result's metadata is removed, because it could reveal that data. However, a
+        Dagster `Output` keeps its metadata for now, because the IO manager needs it. `ProjectStores.redact_for_log`
+        removes that metadata before Dagster logs the output.
         """
         self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
         if not (self._has_seen_withheld or self.has_sealed_data):
@@ -504,12 +505,12 @@ class GovernedStep(StepLifecycle):
     ) -> list[PermittedOutput]:
         """Check that each output's store can comply with the permit, and return the partitions to be written.
 
-        This is used for steps that don't run dbt. Comity's IO managers can skip unpermitted partitions and keep a
-        result out of production. Other stores can do neither. A preview may use them only with
+        This method is for steps that don't run dbt. Comity's IO managers can skip unpermitted partitions, and can keep
+        a result out of production. Other stores can do neither. A preview may write to another store only with
         `preview_writes="allow"`, and never at a location that production is known to use.
 
-        An output with no return value and no declared location can't be hashed, so the `unbound_writes` option decides
-        whether it is refused.
+        An output can't be hashed if it has neither a return value nor a declared location. The `unbound_writes` option
+        of `govern` then decides whether it is refused.
 
         Raises:
             `StepError`: if a store can't comply with the permit.
@@ -573,8 +574,9 @@ class GovernedStep(StepLifecycle):
     def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
         """Prepare an intermediate op of a graph-backed asset, and return all of the graph's permitted outputs.
 
-        The op materializes no asset itself, but its results contribute to those outputs. If an output's IO manager can
-        copy versions to partners, the output is marked as one that can be copied and sealed.
+        The op materializes no asset itself, but the graph's outputs are derived from its results. Some of those outputs
+        may use an IO manager that publishes to partners. This method marks those outputs as eligible for publishing and
+        for encryption (sealing).
         """
         starting = [output for output in self.response.outputs if output.mode in PERMITTED_OUTCOMES]
         names = {
@@ -587,10 +589,10 @@ class GovernedStep(StepLifecycle):
         return starting
 
     def _find_possible_direct_writes(self, context: StepExecutionContext) -> set[str]:
-        """Return the names of the outputs that may be written straight to their declared locations.
+        """Return the names of the outputs that may bypass IO managers and go straight to their declared locations.
 
-        An output qualifies if it declares a location, and its function returns either nothing or a value of unknown
-        type. Such a function may write the data itself or return a query.
+        An output qualifies if it has a declared location, and its function returns either nothing or a value of unknown
+        type. The function might then write the data itself, or return a `comity.Query` that is written there.
         """
         return {
             escape_asset_name(get_step_asset_id(context, producer.key))
@@ -602,8 +604,9 @@ class GovernedStep(StepLifecycle):
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
         """Check database and Spark outputs before the step runs, and return the keys of those outputs.
 
-        Sometimes Comity can't predict whether a function will write a table or return a DataFrame. That output is left
-        out of the result, and this method can refuse it only in a preview.
+        Sometimes Comity can't predict whether a function will write a database table or return a DataFrame. Such an
+        output is left out of the result. The only check that it can fail here is that a preview must not use
+        production's table.
 
         Raises:
             WriteRefused: if the permit can't be enforced on a table, or if an output that must be kept out of
@@ -639,9 +642,10 @@ class GovernedStep(StepLifecycle):
     def register_output_location(
         self, context: StepExecutionContext, key: dg.AssetKey, location: str, writer: str
     ) -> None:
-        """Save the hash of an output's location for its materialization metadata.
+        """Save a hash of where an output is stored, to be included in its Dagster materialization metadata.
 
-        Raises `WriteRefused` if a preview uses the same location as the latest production version.
+        Raises `WriteRefused` if the step runs in a preview and the hash matches that of the latest production version,
+        because the preview would overwrite it.
         """
         asset = get_step_asset_id(context, key)
         if (
@@ -697,7 +701,8 @@ class GovernedStep(StepLifecycle):
 
         - `govern` was called with `unbound_reads="allow"`.
         - The input declares no location.
-        - The location is a database table, but the input's record describes a value other than that table.
+        - The location is a database table, but the digest in the input's record was computed from something else, such
+          as a value in an IO manager.
 
         Raises:
             ReadRefused: if the data matches no record, or an input remains unverified with `unbound_reads="refuse"`.
@@ -731,10 +736,10 @@ class GovernedStep(StepLifecycle):
                 )
 
     def _verify_observed_assets(self, context: StepExecutionContext) -> None:
-        """Verify the governed assets that a Dagster observation step runs asset checks on.
+        """Verify an observable source asset's data before the step that observes it runs asset checks.
 
-        Verification identifies the version that each check result belongs to. If the data matches no record, the
-        observation still runs, but its check results are not recorded.
+        Verification identifies the version that each check result belongs to. It applies only to governed assets. If
+        the data matches no record, the step still runs, but its check results are not recorded.
         """
         assets_def = context.assets_def
         if assets_def is None or not assets_def.is_observable:

@@ -76,10 +76,10 @@ def prepare_lake_outputs(
 
 
 class LakeInput:
-    """A step input that may be a Delta or Iceberg table, in which case it is hashed from the table's files.
+    """A loader for a step input that adds verification if the input is a Delta or Iceberg table.
 
-    The `load` method loads any kind of input. For a Delta or Iceberg table, it also checks that the table hasn't
-    changed since it was hashed.
+    Such a table is hashed from its files, and `load` checks that it hasn't changed since then. `load` also accepts any
+    other kind of input, but doesn't check it.
     """
 
     def __init__(self, lifecycle: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
@@ -155,9 +155,10 @@ class LakePartition:
         )
 
     def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
-        """Hash the partition for comparison with a record whose digest was not computed from Delta or Iceberg files.
+        """Hash the partition as earlier Comity releases did, so that it can be compared with an older record.
 
-        Returns `None` if the record's digest was computed from those files, or if the record has no digest.
+        Those releases didn't hash a Delta or Iceberg table from its files. Returns `None` if the record already uses
+        the newer, file-based digest, or if it has no digest.
         """
         if not media_type or media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return None

@@ -53,7 +53,8 @@ class DbtModelOutput(InPlaceOutputWriter):
 class ManagedOutput(SavedOutput):
     """An output that is stored by one of the project's own IO managers, or written directly by the asset's function.
 
-    Before calling `check`, set `output_context` to the context in which Dagster stored the output.
+    The inherited `check` method inspects the stored data. Before calling it, set `output_context` to the Dagster
+    context in which the output was stored.
     """
 
     output_context: dg.OutputContext
@@ -71,9 +72,10 @@ class ManagedOutput(SavedOutput):
         self._manager, self._output = manager, output
 
     def apply_permit(self) -> None:
-        """Apply the permit to the output's value, and collect the person IDs in its `comity/subject` column.
+        """Apply the permit to the output's value, and collect the IDs of the people that its rows are about.
 
-        Both are skipped if no IO manager receives the value.
+        The IDs come from the column that the asset's `comity/subject` metadata specifies. Both steps are skipped if no
+        IO manager receives the value.
         """
         step, context, key = self._step, self._context, self._key
         self.under_permit = cast("OutputUnderPermit", step.get_output_permit(context, key))
@@ -105,12 +107,12 @@ class ManagedOutput(SavedOutput):
     def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """Check a stored partition against the permit, and return its digest, row count, and columns.
 
-        If the partition can't be read back or hashed, the result is `UNBOUND`, which means that there is no digest.
-        This fallback doesn't apply to Delta and Iceberg tables.
+        If the partition can't be read back or hashed, the result is the placeholder `UNBOUND`, meaning "no digest". For
+        a Delta or Iceberg table, the error is raised instead.
 
         Raises:
-            `UnwritableError`: if the data contains more than the permit allows, or Comity must inspect the data and
-                can't.
+            `UnwritableError`: if the data contains more than the permit allows, or if the permit requires inspecting
+                the data and Comity can't read it.
         """
         if self.value_summary is not None:
             lakes = self._step.lakes.get(self._key)
@@ -165,7 +167,10 @@ class ManagedOutput(SavedOutput):
         return content
 
     def may_have_older_rows(self) -> bool:
-        """Check whether the store may retain rows from earlier runs. Always false for a step that has no inputs."""
+        """Check whether the stored table may still contain rows from earlier runs, in addition to this run's rows.
+
+        If the step has no inputs, the result is `False` regardless of the store.
+        """
         if not self._step.request.inputs:
             return False
         if self.value_summary is None or (

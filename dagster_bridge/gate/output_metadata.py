@@ -80,8 +80,8 @@ def report_partner_copies(
 ) -> Metadata:
     """Log warnings about an asset's copies for partners, and return the same information as Dagster metadata.
 
-    There is one warning if the asset was published because it matched a wildcard in `publish`, and another if a copy
-    was refused.
+    There is one warning if the IO manager's `publish` setting selected the asset by wildcard instead of by name. There
+    is another if a copy was refused.
     """
     from comity.steps.storage.exchange.partner_copies import report_refused_copies
 

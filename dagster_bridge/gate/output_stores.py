@@ -76,10 +76,12 @@ class UnhashedDataOptions:
 class VerifyingIOManager(Protocol):
     """The interface of Comity's IO managers, which enforce the permit on write and verify data on read.
 
-    - `may_hold` checks whether the IO manager's own store may accept values of a type.
-    - `are_tables` checks whether that store accepts a specific value.
-    - `beside` returns the IO manager that stores all other values.
-    - `prepare_step` receives an asset's permitted outputs before the step's function runs, and raises if they can't be
+    Each of these IO managers has a store for tables, and delegates non-tabular values to a fallback IO manager.
+
+    - `may_hold` checks whether the table store may accept values of a type.
+    - `are_tables` checks whether the table store accepts a specific value.
+    - `beside` returns the fallback IO manager.
+    - `prepare_step` is called before the step's function runs, and raises if an asset's permitted outputs can't be
       stored.
     - `kept` describes the version that is currently stored.
     """

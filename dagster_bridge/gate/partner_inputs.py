@@ -1,8 +1,8 @@
-"""Ensures that a project defines each partner asset that it uses exactly once, so that the project always loads.
+"""Keeps a Dagster project loadable by ensuring that each partner asset it uses is defined exactly once.
 
-The assets that `partner_assets()` returns change whenever partners start or stop sharing. An asset that the project
-reads can therefore become undefined, and an asset that the project declares itself can become a duplicate. Without this
-module, Dagster would reject the whole code location in either case.
+The assets that `partner_assets()` returns change whenever partners start or stop sharing. If sharing stops, an asset
+that the project reads can become undefined. If sharing starts, the asset can duplicate one that the project already
+declares. Without this module, Dagster would reject the whole code location in either case.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Finds the step outputs that would overwrite production data if run in a preview or on a local node.
 
 The check happens before the step runs, and `govern(defs, preview_writes="allow")` turns it off. Two kinds of output are
-safe: tables in Comity's IO managers, which store a preview's tables separately, and intermediate values that are stored
-separately for each run.
+safe:
+
+- Tables that use Comity's IO managers, which store a preview's tables separately.
+- Values passed between ops, if each run stores them separately.
 """
 
 from __future__ import annotations
@@ -39,14 +41,14 @@ _NON_TABULAR_TYPES: Final = frozenset({bool, bytes, float, int, list, set, str})
 
 
 def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
-    """Yield a name and a description of the writer for each step result that is not isolated from production.
+    """Yield the step's outputs that could overwrite production data if the step ran in a preview.
 
-    These results are:
+    Each item is the output's name and a phrase that describes what writes it. The following outputs are included:
 
-    - data that a function writes directly,
-    - assets stored by one of the project's own IO managers,
-    - intermediate values that are stored anywhere other than in files or memory, and
-    - assets that use Comity's IO managers but are annotated with a type in `_NON_TABULAR_TYPES`.
+    - Data that a function writes directly.
+    - Assets stored by one of the project's own IO managers.
+    - Values passed between ops, unless they are stored in files or in memory.
+    - Assets that use Comity's IO managers but are annotated with a non-tabular type, such as `str` or `list`.
     """
     writes_directly = _writes_data_directly(get_op_function(context.op_def))
     for output in context.step.step_outputs:
@@ -113,15 +115,16 @@ def _get_unqualified_name(node: ast.expr | None) -> str:
 
 
 def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
-    """Raise `StepRefused` if a step could overwrite production data while running on a local node that has a policy.
+    """Raise `StepRefused` if a step could overwrite production data while running on a local development node.
 
-    A step is refused if either of these is true:
+    The check is skipped if the local node has no policy. It is also skipped if `writes`, the `preview_writes` option of
+    `govern`, is `allow`. Otherwise, a step is refused if either of these is true:
 
     - Its function returns no value, and so presumably writes data directly.
     - Its IO manager may write somewhere other than the node's directory or the Dagster instance's directory.
 
-    Asset checks, Dagster observations, and intermediate values in files are allowed. Every step is allowed if `writes`
-    (the `preview_writes` option of `govern`) is `allow`.
+    A step that only runs asset checks or observes source assets is allowed. Values passed between ops may be stored in
+    files anywhere.
     """
     if not is_listening(node.home):
         context.log.info(
@@ -144,9 +147,12 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
 def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> str:
     """Return a phrase, such as "its function", for the part of a step that could overwrite production data.
 
-    Returns an empty string if the step is safe. Only file and in-memory IO managers are safe, and an asset's files must
-    be in the node's directory or the Dagster instance's directory. A function that returns no value is unsafe, unless
-    it only runs asset checks or Dagster observations.
+    Returns an empty string if the step is safe, or if it only runs asset checks or observes source assets. The
+    following are unsafe:
+
+    - Any IO manager other than Dagster's file and in-memory IO managers.
+    - A file IO manager that stores an asset outside both the node's directory and the Dagster instance's directory.
+    - A function that returns no value, and so presumably writes data directly.
     """
     outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
     only_checks = bool(context.step.step_outputs) and not outputs

@@ -1,9 +1,11 @@
 """Verifies, restricts, and records data that Dagster steps read or write without Comity's IO managers.
 
-This covers the project's own IO managers, and functions that write data directly. Comity's IO managers stage a new
-version, and replace the old version only after the node has recorded it. Other stores can't do that, so the permit is
-applied to a value before its IO manager receives it, and the content is recorded afterward. If the node records
-nothing, the data remains in the store, but no governed step accepts it until it is materialized again.
+This covers the project's own IO managers, and functions that write data directly. Unlike Comity's IO managers, these
+can't hold back a new version until the node has recorded it. Comity therefore applies the permit to a value before its
+IO manager receives it, and records the content after the write.
+
+If recording fails, the data remains in the store, but governed steps reject it as an input until the asset is
+materialized again.
 """
 
 from __future__ import annotations
@@ -89,9 +91,10 @@ class ProjectStores:
         """The outputs that an IO manager has received but not yet stored, keyed by run and step."""
 
     def on_output_finished(self, context: StepExecutionContext) -> None:
-        """Close the database that was left open while a step's output was being stored.
+        """Clean up after Dagster has finished with an output, closing any database connection kept open for it.
 
-        If an IO manager failed to store a restricted table, warn that the withheld columns may be the reason.
+        If the IO manager failed to store a table from which columns were withheld, warn that those missing columns may
+        be the reason.
         """
         self._open_databases.pop((context.run_id, context.step.key), ExitStack()).close()
         output = self._pending_outputs.pop((context.run_id, context.step.key), None)
@@ -142,16 +145,14 @@ class ProjectStores:
 
         How the input is verified depends on where it is stored:
 
-        - A database or Spark table is hashed in place by `EngineInput.verify_before_load`. That method raises on a
-          mismatch, and returns false for other kinds of input. If neither the IO manager nor a declared location says
-          where the table is, the table is loaded unverified.
-        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They store non-tabular
-          values in files, which are verified here, even with `unbound_reads="allow"`.
+        - A database or Spark table is hashed in place by `EngineInput.verify_before_load`, which raises on a mismatch.
+          The table is loaded unverified if neither the IO manager nor a declared location says where it is.
+        - A table in one of Comity's IO managers is verified by that IO manager's `load_input`.
+        - A non-tabular value in one of Comity's IO managers is stored in a file. That file is verified here, even with
+          `unbound_reads="allow"`.
         - Any other input is hashed as its IO manager stores it: as a Delta or Iceberg table, a file, or the loaded
-          value.
-
-        Inputs of the last kind are loaded with `LakeInput.load`, which is not limited to Delta and Iceberg tables.
-        However, only those tables are checked again after loading.
+          value. It is then loaded through `LakeInput.load`, which checks again that a Delta or Iceberg table hasn't
+          changed.
         """
         if step is None:
             return manager.load_input(context)
@@ -253,9 +254,10 @@ class ProjectStores:
         of Comity's IO managers.
 
         Raises:
-            WriteRefused: if the output can't comply with its permit, doesn't fit the existing table, or can't be kept
-                out of production when that is required. Also raised if a required digest or index of person IDs can't
-                be created, the code has changed, or a blocking asset check failed.
+            WriteRefused: if the output can't comply with its permit, doesn't fit the existing table, or would wrongly
+                overwrite production data. Also raised if the step's code has changed since it was hashed, or if a
+                blocking asset check failed. Finally, it is raised if Comity must hash the output or index its person
+                IDs, and can't.
         """
         step, key = _get_step_and_asset_key(gate, context, output)
         if step is None or key is None:
@@ -365,12 +367,12 @@ class ProjectStores:
     ) -> None:
         """Check and record the data that dbt, the asset's function, or one of the project's IO managers has stored.
 
-        If the data is refused, it still remains in the store. If the data is allowed but has no digest, it is recorded
-        only if the node supports records without a digest.
+        Data that fails the check isn't removed from the store. Data that passes but couldn't be hashed is recorded only
+        if the node supports records without a digest.
 
         Raises:
-            WriteRefused: if the data contains more than the permit allows, or it has no digest and the `unbound_writes`
-                option requires one.
+            WriteRefused: if the data contains more than the permit allows. Also raised if the data couldn't be hashed
+                and the `unbound_writes` option of `govern` requires a digest.
         """
         step_context = context.step_context
         manager = _get_storing_manager(step_context, key, output)

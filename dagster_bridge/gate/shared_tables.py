@@ -142,9 +142,10 @@ def assemble_input_value(
 def split_for_sharing(
     context: StepExecutionContext, key: dg.AssetKey, value: object, partitions: Sequence[str]
 ) -> tuple[object, Mapping[str, object]]:
-    """Return the value to pass to the project's IO manager, and the table to share for each partition.
+    """Split an output's value into one table per partition, so that the tables can be shared with partners.
 
-    The mapping of tables is empty if the value contains no tables.
+    Returns the value to pass on to the project's IO manager, and the tables by partition key. That mapping is empty if
+    the value contains no tables.
     """
     from comity.steps.tables.arrow import is_table_source
     from comity.steps.tables.column_checks import split_into_partitions

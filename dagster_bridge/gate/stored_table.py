@@ -129,11 +129,11 @@ def _read_back_and_check(
 ) -> MeasuredVersion:
     """Hash a stored partition and check all of it against the permit, because a store may retain older rows.
 
-    The store may have older rows in a form that Comity can't read as a table. In that case:
+    If the store may have older rows but Comity can't read its content as a table, the result depends on the policy:
 
-    - If a policy withholds data or lists the allowed columns (`OutputUnderPermit.is_strict`), the output is refused.
-      Write-only IO managers are exempt.
-    - Otherwise, the returned measurement has no row count or column names.
+    - If the policy withholds data or lists the allowed columns, the output is refused. This doesn't apply to a
+      write-only IO manager, which never loads data.
+    - Otherwise, the result has no row count or column names.
 
     Raises the same errors as `measure_stored_partition`.
     """
@@ -198,10 +198,12 @@ def _inspect_stored_table(
     paths: Mapping[str, Any] | None,
     partition: str,
 ) -> tuple[InspectedTable | None, str]:
-    """Read the table that an IO manager currently stores, and return it with the reason to report on failure.
+    """Read the table that an IO manager currently stores.
 
-    The table is `None` if Comity can't read one. The `loaded` argument is the value that the IO manager loaded, or the
-    placeholder `UNREAD` if the files were hashed without being loaded.
+    Returns the table, or `None` if Comity can't read one, together with an explanation to use if the table is `None`.
+
+    The `loaded` argument is the value that the IO manager loaded. It is the placeholder `UNREAD` if the files were
+    hashed without being loaded.
     """
     from comity.steps.tables.table_inspection import inspect_table_value
 
@@ -219,9 +221,9 @@ def _inspect_stored_table(
 def _inspect_table_with_spark(
     frame: Any, manager: Any, input_context: dg.InputContext, stored: Any
 ) -> InspectedTable | None:
-    """Return the table that was stored for a Spark DataFrame, reading it with Spark if possible.
+    """Read back the table that an IO manager stored from a Spark DataFrame, using Spark if possible.
 
-    `stored` is the IO manager's path, or the value that the IO manager loaded.
+    `stored` is either the path that the IO manager wrote to, or the value that it loaded.
     """
     from comity.steps.project_stores.spark_frames import load_with_merged_schema
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
@@ -245,9 +247,10 @@ def _inspect_table_with_spark(
 def _inspect_table_files(
     manager: Any, input_context: dg.InputContext, path: Any
 ) -> tuple[InspectedTable | None, str]:
-    """Read the table in an IO manager's files, and return it with the reason to report on failure.
+    """Read the table in an IO manager's files.
 
-    The table is `None` if Comity can't read one. The reason is empty if the IO manager is write-only.
+    Returns the table, or `None` if Comity can't read one, together with an explanation to use if the table is `None`.
+    The explanation is empty if the IO manager is write-only, meaning that it doesn't implement loading.
     """
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
 

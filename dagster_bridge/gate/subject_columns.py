@@ -70,14 +70,15 @@ def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -
 def collect_output_subjects(
     context: StepExecutionContext, key: dg.AssetKey, value: object, *, preserve_type: bool
 ) -> tuple[object, dict[str, SubjectSet]]:
-    """Return the value to store, and the person IDs in each partition if the asset has a `comity/subject` column.
+    """Return an output's value to store, and the IDs of the people in each of its partitions.
 
-    A lazy query is executed once here, so that the stored value and the IDs come from the same rows.
+    IDs are collected only if the asset's `comity/subject` metadata specifies their column. A lazy query is executed
+    once here, so that the stored value and the IDs come from the same rows.
 
     Raises:
         `UnwritableError`: if the value is not a table, can't be split into its partitions, or has no person IDs. Also
-            raised for a pandas-on-Spark DataFrame, and for a DuckDB relation if `preserve_type` forbids converting it
-            to another type.
+            raised for a pandas-on-Spark DataFrame. A DuckDB relation has to be converted to another type, so it raises
+            if `preserve_type` is true.
     """
     column, partitions = (
         get_subject_column(get_asset_metadata(context, key)),

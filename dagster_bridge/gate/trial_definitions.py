@@ -1,8 +1,11 @@
-"""Rewrites Dagster definitions for trial runs under `comity dev` or a local node, to keep results out of production.
+"""Rewrites Dagster definitions for development runs under `comity dev` or a local node.
 
-A development node has no lineage for external assets, which the project reads but doesn't materialize. Those assets are
-therefore renamed so that no policy covers them. Partners' assets are replaced with made-up samples. A trial run never
-reads a partner's real data, because the partner hasn't been asked for consent.
+The changes keep results out of production, and handle two kinds of input:
+
+- External assets, which the project reads but doesn't materialize, have no lineage on a development node. They are
+  renamed so that no policy covers them.
+- Partners' assets are replaced with made-up samples, because the partners haven't consented to development runs on
+  their real data.
 """
 
 from __future__ import annotations
@@ -76,8 +79,8 @@ def with_partner_samples(
 ) -> dg.Definitions:
     """Return the definitions with each partner asset replaced by a placeholder that reads sample data.
 
-    Definitions without partner assets are returned unchanged. Samples can be read only if results are isolated from
-    production (`is_isolated`), because made-up rows could otherwise overwrite real data.
+    Definitions without partner assets are returned unchanged. `is_isolated` states whether the run's results are kept
+    out of production. If it is false, reading a sample fails, because made-up rows could otherwise overwrite real data.
     """
     assets = _substitute_sample_assets(definitions)
     if assets is None:
@@ -115,10 +118,13 @@ def rebuild_definitions(
 def _rename_external_assets(
     definitions: dg.Definitions, external_domain: str, moved_keys: Mapping[str, str]
 ) -> Iterator[Any]:
-    """Yield the project's assets, prefixing each external asset's ID with a domain that no policy covers.
+    """Yield the project's assets for a development run, renaming external assets so that no policy covers them.
 
-    `external_domain` is that domain. External assets must still be loaded by the project's own IO managers, which a
-    trial run moves to new resource keys. `moved_keys` maps each original resource key to its new key.
+    Each external asset's ID is prefixed with `external_domain`.
+
+    A development run replaces the project's IO managers, and moves the originals to new resource keys. External assets
+    must still be loaded by the originals, so they are pointed at the new keys. `moved_keys` maps each old key to its
+    new key.
     """
 
     def rename_external_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
@@ -172,8 +178,8 @@ class SampleIOManager(dg.IOManager):
         """Read the sample file as the type of table that the input requests.
 
         Raises:
-            InputMissing: if the sample is missing or unreadable, or the project doesn't yet have a policy that isolates
-                its results.
+            InputMissing: if the sample is missing or unreadable. Also raised if the project has no policy yet, because
+                its results then aren't kept out of production.
         """
         from comity.steps.tables.arrow import parse_table
         from comity.steps.tables.data_frames import RequestedTableType

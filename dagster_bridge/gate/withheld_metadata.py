@@ -1,8 +1,10 @@
 """Removes metadata, descriptions, and tags from a step's results, because they may contain withheld data.
 
-A table preview, a sample of rows that failed a check, and counts by group all contain values from the table, and they
-reach Dagster's event log without passing through an IO manager. There is no way to tell which entries contain a
-withheld value. An IO manager still receives its output's metadata, which may tell it how to write.
+Metadata can contain values from the table, such as a row preview, rows that failed a check, or counts by group. It
+reaches Dagster's event log without passing through an IO manager, where the permit would be applied. Comity can't tell
+which entries contain withheld values, so it removes them all.
+
+An IO manager still receives an output's metadata, which may contain settings for the write.
 """
 
 from __future__ import annotations

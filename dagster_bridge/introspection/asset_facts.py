@@ -89,7 +89,7 @@ def collect_output_and_upstream_ids(
 ) -> tuple[frozenset[str], frozenset[str]]:
     """Return two sets of asset IDs: one for the assets in `outputs`, and one for everything upstream of them.
 
-    The upstream set also includes the assets in `input_keys`. Neither set is limited in size.
+    The upstream set also includes any additional input assets given in `input_keys`. Neither set is ever truncated.
 
     Raises:
         `ConfigError`: if a partner's asset has no valid ID.
@@ -135,9 +135,10 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
 
 
 def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Check whether an asset is a dbt view.
+    """Check whether an asset is a dbt model that is materialized as a view.
 
-    Other kinds of virtual asset don't count. They declare a location, where a step that reads them can verify the data.
+    Views that aren't dbt models (Dagster's virtual assets) don't count. Such a view has a declared location, so a step
+    that reads it can verify its data there.
     """
     kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
     return bool(getattr(kind, "value", kind) == "view")
@@ -176,16 +177,16 @@ def iter_output_specs(
 ) -> Iterator[OutputSpec]:
     """Yield an `OutputSpec` for each asset partition that a step materializes.
 
-    A Python function is assumed to mix all of its inputs, whatever its definition declares. A dbt model is derived only
-    from the inputs that it references.
+    Each output of a Python function is assumed to be derived from all of the function's inputs, whatever dependencies
+    the asset declares. A dbt model is derived only from the inputs that it references.
 
     Args:
         step_label: how to refer to the step in error messages.
         unchecked_assets: the assets whose declared columns Comity cannot check.
 
     Raises:
-        `ConfigError`: if there are more outputs than one intent can contain, or an asset's metadata about external
-            effects or its subject column is invalid.
+        `ConfigError`: if there are more outputs than one intent can contain. Also raised for invalid asset metadata
+            about side effects (such as sending a message) or about the column that identifies people.
     """
     if len(keys) * max(1, len(partitions)) > INTENT_PARTITIONS_MAX:
         raise ConfigError(
@@ -331,10 +332,10 @@ def read_column_declarations(
 
 
 def get_partition_conditions(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
-    """Return the key or time window that each partition column must match in the rows of one partition.
+    """Return the conditions that select one partition's rows, as a mapping from column to key or time window.
 
-    The columns come from `column`, or else from the asset's `partition_expr`. This function raises the same errors as
-    `read_column_declarations`.
+    The `column` argument specifies the partition column. If it is empty, the asset's `partition_expr` metadata is used.
+    This function raises the same errors as `read_column_declarations`.
     """
     return _build_partition_filter(
         node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key

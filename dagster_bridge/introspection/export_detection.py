@@ -69,8 +69,8 @@ def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
 def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[DirectWrite]:
     """Find the ways in which a dbt model writes files: through its materialization, hooks, macros, or Python code.
 
-    Pass `is_restricted=True` if Comity has applied the permit to the model's table. Writes that only copy that table to
-    a file are then ignored.
+    Pass `is_restricted=True` if Comity has applied the permit to the model's table. A plain copy of that table to a
+    file then contains no withheld data, so it is ignored.
     """
     model = get_dbt_node(metadata)
     config, path = model.get("config", {}), model.get("original_file_path") or ""

@@ -1,11 +1,11 @@
 """Passes the options of `govern` to the run launcher through a code location's metadata.
 
-The launcher sends each step's intent before the run starts, and needs these options to build the same intent as the
-step itself will. `govern` adds the options to the metadata of the definitions, which other processes can read but the
-Dagster UI doesn't show.
+The launcher sends each step's intent before the run starts. It needs these options in order to build the same intent
+that the step will build later. `govern` therefore adds them to the metadata of the `Definitions` object. Other
+processes can read that metadata, but the Dagster UI doesn't show it.
 
-The code hash and package list in that metadata describe Dagster's code server process. Each step computes them again
-for its own process.
+The metadata also contains a code hash and a package list, both measured in Dagster's code server process. Each step
+measures them again in its own process.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class GateFacts(msgspec.Struct, frozen=True):
     """The `govern` settings that the run launcher needs in order to send the same intents as the steps would.
 
     Attributes:
-        asks_at_step: whether the launcher must leave it to the steps to send intents, for example because the steps
-            sign their own launch ticket for each run.
+        asks_at_step: whether each step must send its own intent, so that the launcher sends none. This is the case, for
+            example, if the steps sign the run's launch ticket themselves.
         stores: for each asset, whether its store can roll back an invalidated version.
         purposes: the purpose of each asset that declares one.
         unseen: the assets whose declared columns Comity cannot check.

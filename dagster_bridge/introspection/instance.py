@@ -203,9 +203,9 @@ def requeue_run(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
 def build_no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
     """Return the tags that stop Dagster from retrying a refused run.
 
-    One is the Dagster retry tag `tag`, set to `value`. The other is a backup of that tag's previous value. Dagster
-    copies all tags to a re-execution, so the backup lets Comity restore the retry setting if a re-execution is
-    permitted.
+    The result sets `tag`, which is one of Dagster's retry tags, to `value`. It also saves that tag's previous value in
+    a backup tag. If someone later re-executes the run and it is permitted, Comity uses the backup to restore retries,
+    because Dagster copies all tags to the new run.
     """
     backup_tag = _BACKUP_TAGS[tag]
     return {tag: value, backup_tag: run.tags.get(backup_tag, run.tags.get(tag, ""))}
@@ -297,10 +297,11 @@ def with_queue_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueCon
 
 
 def add_hold_to_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
-    """Modify the instance's concurrency settings so that runs with the tag `key=value` stay in the queue.
+    """Modify the Dagster instance's concurrency settings so that runs tagged `key=value` stay in the queue.
 
-    Changing the queue's own configuration isn't always enough, because tag limits under `concurrency` in dagster.yaml
-    override it. Dagster rereads those limits after every request for the queue's configuration.
+    Adding a tag limit to the run queue's configuration isn't always enough. Whenever Dagster fetches that
+    configuration, it overrides the limits with any that are set under `concurrency` in `dagster.yaml`, so those must be
+    changed too.
     """
     runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
     if _TAG_LIMITS in runs:

@@ -225,9 +225,10 @@ def _get_check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg
 
 
 def drop_asset_metadata(context: StepExecutionContext) -> list[str]:
-    """Remove the metadata that was added to assets through a step's context, and return the removed keys.
+    """Remove the metadata that a step added with `context.add_asset_metadata`, and return the removed keys.
 
-    Metadata that was added to outputs is left in place, because Dagster merges it into each output.
+    Metadata from `context.add_output_metadata` is left in place, because Dagster merges it into the `Output` objects,
+    which are stripped separately.
     """
     accumulator = getattr(context, METADATA_ACCUMULATOR)
     entries: Mapping[Any, Mapping[str, object]] = accumulator.per_output_metadata
@@ -242,7 +243,7 @@ def _expose_metadata_to_manager(
 ) -> Generator[None]:
     """Temporarily pass an output's full metadata to its IO manager, while keeping the metadata out of the event log.
 
-    If the IO manager logs any of the same entries, they are filtered out.
+    The IO manager may log metadata of its own. Any entries that repeat the output's metadata are filtered out.
     """
     untyped: Any = context
     original = untyped.get_output_context
@@ -580,9 +581,10 @@ def install_dbt_hook() -> None:
     original = inspect.getattr_static(resource, DBT_VERSION)
 
     def get_dbt_version(self: Any) -> Any:
-        """Return the dbt version, using the installed package's metadata if the step is governed.
+        """Return the dbt version, reading it from the installed package's metadata if the step is governed.
 
-        A governed step runs this environment's dbt, and starting dbt just to get its version takes seconds.
+        This avoids starting dbt just to get its version, which takes seconds. The result is accurate because a governed
+        step always runs the dbt that is installed in the current Python environment.
         """
         if _rewrite_dbt_command(["dbt"]) != ["dbt"]:
             with contextlib.suppress(PackageNotFoundError):

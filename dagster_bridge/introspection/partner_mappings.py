@@ -139,7 +139,10 @@ def _are_chronologically_sortable(keys: Sequence[str]) -> bool:
 
 
 def _have_same_windows(keys: Sequence[str], definition: dg.PartitionsDefinition[Any]) -> bool:
-    """Check whether an upstream asset's partition keys are consistent with each time dimension of `definition`."""
+    """Check whether an upstream asset's partition keys appear to use the same time windows as `definition`.
+
+    `definition` is a Dagster partitions definition. If it is multidimensional, each time dimension is checked.
+    """
     dimensions = list(get_partition_dimensions(definition).values())
     split_keys = [key.split(KEY_SEPARATOR, len(dimensions) - 1) for key in keys]
     if any(len(parts) != len(dimensions) for parts in split_keys):
@@ -170,7 +173,10 @@ def _matches_time_windows(keys: Collection[str], definition: dg.TimeWindowPartit
 
 
 def _is_finest_window_for_format(start: datetime, end: datetime, key_format: str) -> bool:
-    """Check whether a time window is the shortest that `key_format` can identify, like a day in `%Y-%m-%d`."""
+    """Check whether a time window is no longer than the smallest unit in a partition key's date format.
+
+    For example, with `%Y-%m-%d`, this is true of a daily window but not of a monthly one.
+    """
     # A day that starts at an offset, such as 06:00, spans two dates.
     probe = start.replace(hour=0, minute=0) if end - start == timedelta(days=1) else start
     return probe.strftime(key_format) == (probe + (end - start) - timedelta(seconds=1)).strftime(key_format)

@@ -27,7 +27,8 @@ def register_pooled_function(function: Callable[[], Any]) -> Callable[[], Any]:
 def is_pooled_op(op: object) -> bool:
     """Check whether an op is governed and was created by `pooled_asset`.
 
-    Comity's permit check must wrap the registered function directly, with no other wrapper in between.
+    The op's function must be the one that `pooled_asset` registered, wrapped only by Comity's permit check. If any
+    other wrapper is in between, the result is false.
     """
     if not isinstance(op, dg.OpDefinition) or get_op_gate(op) is None:
         return False

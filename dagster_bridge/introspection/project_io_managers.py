@@ -63,7 +63,11 @@ def list_context_partitions(context: dg.InputContext | dg.OutputContext) -> tupl
 
 
 def narrow_context_to_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
-    """Copy an input context for a single partition, without any metadata that selects only part of the table."""
+    """Copy an input context so that it loads all of one partition.
+
+    The copy drops the input's metadata, because that metadata could select only part of the table, such as certain
+    columns.
+    """
     input_context: Any = copy.copy(context)
     input_context._definition_metadata = {}
     input_context._resources_cm = None
@@ -145,7 +149,7 @@ def get_partition_paths(
 
 
 def may_retain_existing_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
-    """Check whether an output already has files, and its IO manager might keep some of their data when it writes."""
+    """Check whether an output's files already exist, and writing the output might leave some old data in them."""
     if not isinstance(manager, UPathIOManager) or is_overwriting_manager(manager):
         return False
     paths = (
@@ -226,12 +230,12 @@ def build_output_context(
 
 
 def _inspect_table_by_loading(manager: Any, output_context: Any, value: object) -> ExistingTable | None:
-    """Describe the existing table by loading it through its IO manager.
+    """Describe the table that an IO manager already stores for an output, by loading it.
 
     Returns `None` if the IO manager is write-only, finds no file, or loads a value that has no columns.
 
     Raises:
-        `UnwritableError`: if loading fails although Dagster has an earlier materialization.
+        `UnwritableError`: if loading fails, but Dagster's event log shows that the asset was materialized before.
     """
     partition = list_context_partitions(output_context)[0]
     try:
@@ -430,10 +434,9 @@ def hash_output_location(context: StepExecutionContext, output_name: str, manage
 def find_latest_metadata_value(
     context: StepExecutionContext, key: dg.AssetKey, name: str, without: str
 ) -> object:
-    """Return a metadata value from the most recent materialization of an asset that has the metadata key `name`.
+    """Search an asset's materializations, newest first, and return the first value of the metadata key `name`.
 
-    A materialization is skipped if it also has the key given in the `without` argument. Returns `None` if nothing
-    matches.
+    `without` is another metadata key, and materializations that have it are skipped. Returns `None` if nothing matches.
     """
     newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
     for record in newest.records:

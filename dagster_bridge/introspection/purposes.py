@@ -27,8 +27,9 @@ class PurposeResolver:
 
     Attributes:
         default: The purpose to use if neither an asset nor the run specifies a purpose.
-        by_asset: The purpose of the function that materializes each asset, keyed by asset name. It is excluded from
-            equality checks, because the same op may belong to several `Definitions` objects.
+        by_asset: The purpose of the function that materializes each asset, keyed by asset name. This mapping is ignored
+            when two resolvers are compared for equality, so that one op can be shared by several `Definitions` objects
+            that contain different assets.
     """
 
     default: str = ""

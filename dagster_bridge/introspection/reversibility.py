@@ -1,8 +1,9 @@
 """Determines whether each asset's IO manager can roll back an invalidated version.
 
-The node receives this information before it decides on a step. The information is read once from the definitions,
-ignoring per-run resource configuration, so that a step and its run launcher report the same thing. If nothing is known
-about a store, Comity assumes that it can neither roll back a version nor write one without exposing it to readers.
+The node receives this information before it decides on a step. A step and its run launcher must report the same
+information, so it is read once from the definitions, ignoring per-run resource configuration.
+
+For an unknown store, Comity assumes that rollback is impossible, and that readers can see every write.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ class VersionedIOManager(Protocol):
 def collect_reversibility(
     definitions: dg.Definitions, excluded: Collection[str] = ()
 ) -> ReversibilityByAsset:
-    """Return the rollback capability of each asset that has a versioned IO manager.
+    """Return, for each asset whose IO manager stores versions, whether it can restore a previous version.
 
-    Assets in `excluded` are skipped, because their data is stored elsewhere.
+    `excluded` lists assets to skip, because their data is stored somewhere other than in their IO manager.
     """
     stores: dict[str, Reversibility] = {}
     shared_resources: Mapping[str, Any] = definitions.resources or {}

@@ -135,10 +135,10 @@ def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[froze
 
 
 def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
-    """Return the IDs of the runs that may already have started work on this step's graph-backed asset.
+    """Return the IDs of the runs in which earlier ops of this step's graph-backed asset may already have run.
 
-    An earlier op in the graph may have run in the current run or, for a re-execution, in a previous run. The result is
-    empty if the step is not part of a graph, or if the step is a retry that starts the graph over.
+    That can be the current run or, for a re-execution, a previous run. The result is empty if the step is not part of a
+    graph, or if the step is a retry that starts the graph over.
     """
     if context.node_handle.parent is None:
         return ()
@@ -157,9 +157,11 @@ def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterab
 def get_replaced_run_id(run: dg.DagsterRun) -> str:
     """Return the ID of the run that `run` replaces, or an empty string if it is not a replacement.
 
-    The launch gate creates replacement runs for the permitted part of a partially refused run, and tags them with
-    `comity/continues`. The ID of `run` is checked as well as that tag, because Dagster also copies the tag to
-    re-executions, which are not replacements.
+    If only part of a run is permitted, the launch gate replaces it with new runs. Their `comity/continues` tag contains
+    the original run's ID.
+
+    The tag alone isn't enough, because Dagster also copies it to re-executions. This function therefore also checks
+    that the ID of `run` was derived from the original ID, as a replacement's is.
     """
     first = run.tags.get(CONTINUES_TAG, "")
     if not first:

@@ -1,9 +1,12 @@
 """The write and load logic shared by Comity's file and DuckDB IO managers.
 
-It handles multiple or missing partitions, column selection, and non-tabular values. On write, the IO manager removes
-what the permit withholds, and the store then commits the version atomically, along with the records that prove its
-lineage. On read, the IO manager hashes the content, has the node verify it, and only then parses it. It parses exactly
-the content that was hashed.
+This module handles multiple or missing partitions, column selection, and non-tabular values.
+
+On write, the IO manager removes whatever the permit withholds. The store then atomically commits the version and the
+records that prove its lineage.
+
+On read, the IO manager hashes the content and has the node verify the hash. Only then is the content parsed, from
+exactly the data that was hashed.
 """
 
 from __future__ import annotations
@@ -112,9 +115,9 @@ class AssetReader:
         """Check whether an asset's content must be verified against its record before use.
 
         - A partner's asset is always verified.
-        - An input that the step declared is verified if the node's decision on the step requires it.
-        - Any other asset is verified unless the node's list of governed assets shows that it is ungoverned. This case
-          covers undeclared inputs and code that runs outside of a Dagster run.
+        - An input that is listed in the step's intent is verified if the node's decision says so.
+        - Any other asset is verified unless the node reports it as ungoverned, in the list of governed assets that the
+          node keeps. This case covers inputs that the intent doesn't list, and code that runs outside of a Dagster run.
         """
         if is_in_test_mode():
             return False
@@ -205,8 +208,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
         """Check whether this IO manager's store may accept values of a type.
 
-        Comity calls this method instead of `holds`, because a subclass written before Comity 0.3.0 may override `holds`
-        with a signature that takes a value and not a type. Such an override is skipped.
+        This is a backward-compatible wrapper around the `holds` method. A subclass written before Comity 0.3.0 may
+        override `holds` to take a value instead of a type. In that case, the default check is used instead of the
+        override.
         """
         takes_value = "value" in signature(self.holds).parameters
         return self._may_be_tabular_type(kind, permitted) if takes_value else self.holds(kind, permitted)
@@ -228,7 +232,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return self._build_store().has_location_for(name)
 
     def described(self, value: object) -> object:
-        """Return a function's result with each reference to a directly written table replaced by the table itself."""
+        """Load the tables that an asset's function wrote directly, in place of the references that it returned.
+
+        For example, a `WrittenFile` in the function's result is replaced with the table in that file.
+        """
         return self._build_store().resolve_written_tables(value)
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
@@ -243,9 +250,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     @overload
     def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
     def before_work(self, *given: Any, **named: Any) -> None:
-        """Check that an asset's permitted outputs can be written.
+        """Check, before a step runs, that an asset's permitted outputs can be written.
 
-        There are two call signatures: one takes the step, and the other takes only the step's execution mode.
+        Along with the asset's key and outputs, this method accepts either the step object or, in its older signature,
+        the step's execution mode.
 
         Raises:
             WriteRefused: if the store has no location for an output, or this version of Comity can't meet an obligation
@@ -258,9 +266,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def prepare_step(
         self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
     ) -> None:
-        """Check that an asset's permitted outputs can be written before the step runs, by calling `before_work`.
+        """Check, before a step runs, that an asset's permitted outputs can be written.
 
-        A subclass written before Comity 0.3.0 receives the older arguments that its override expects.
+        This is a backward-compatible wrapper around the `before_work` method. If a subclass overrides that method with
+        its signature from before Comity 0.3.0, the override receives the older arguments.
         """
         if "way" in signature(self.before_work).parameters:
             self.before_work(key, outputs, get_output_folder(course.response))
@@ -511,7 +520,10 @@ def _find_preview(context: StepExecutionContext | None) -> str:
 
 
 def _find_ungoverned_version(asset: InputAsset[Any], partition: str, preview: str) -> StoredVersion[Any]:
-    """Return the preview's own version of an ungoverned table if it exists, and otherwise production's version."""
+    """Return the version of an ungoverned table to read.
+
+    A step in a preview gets the preview's own version if one exists. Otherwise, the result is production's version.
+    """
     if preview and isinstance(asset, StoredAsset):
         with suppress(FileMissingError):
             return asset.with_isolated_storage(preview).read_current(partition)

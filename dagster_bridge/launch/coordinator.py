@@ -3,9 +3,9 @@
 A held run is one that stays in Dagster's queue, without using a concurrency slot, while it waits for a decision. The
 coordinator releases, cancels, and times out these runs. It also requeues or fails runs whose launch was interrupted.
 
-Dagster's daemon asks the coordinator for the queue's configuration on every iteration, and the coordinator does its
-polling during that call. When a run's own process asks for the configuration, no polling happens. It is safe for
-several daemons to poll concurrently.
+The coordinator checks these runs whenever Dagster's daemon asks it for the queue's configuration, which happens on
+every iteration of the daemon. The same request from any other process, such as a run worker, triggers no check. It is
+safe for several daemons to check concurrently.
 """
 
 from __future__ import annotations
@@ -108,8 +108,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def dequeue_interval_seconds(self) -> int:
         """Dagster's dequeue interval setting, which Comity also uses to detect that it is running in the daemon.
 
-        Dagster reads this property only when it creates the run queue daemon, so a read marks this coordinator as the
-        daemon's.
+        Dagster reads this property only when it creates the run queue daemon. Reading it therefore sets a flag to
+        record that this coordinator is running in the daemon.
         """
         self._is_in_daemon = True
         return super().dequeue_interval_seconds
@@ -232,8 +232,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def _find_active_duplicate_run(self, run: dg.DagsterRun) -> str:
         """Return the ID of another run that has the same intents as `run`, or an empty string if there is none.
 
-        Runs that have finished or are on hold are ignored. The other run takes precedence over `run`, because a permit
-        is valid for only one run.
+        Runs that have finished, or are paused in the queue awaiting a decision, are ignored. A permit is valid for only
+        one run, so if there is such a duplicate, it gets the permit instead of `run`.
         """
         intents = run.tags.get(INTENT)
         others = (
@@ -250,7 +250,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def _cancel_withdrawn_run(
         self, launcher: GovernedRunLauncher, run: dg.DagsterRun, run_status: HeldRunStatus
     ) -> None:
-        """Cancel a run whose intent was withdrawn, because relaunching it would ask all members to vote again."""
+        """Cancel a paused run because an intent that it was waiting on has been withdrawn.
+
+        The run isn't launched again, because that would resubmit the intent to all members for a vote.
+        """
         decision = _build_hold_decision(run, run_status)
         message = "Comity: An intent that this run was waiting on has been withdrawn at the node."
         self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
@@ -334,15 +337,15 @@ def _fetch_run_statuses(
 
 
 def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_since: int, now: float) -> bool:
-    """Check whether a run that is on hold should be released from the queue and launched again.
+    """Check whether a run that is paused in the queue, awaiting a decision, should be launched again.
 
     This depends on the status that the node reports for the run:
 
-    - If all decisions have been made, the run is released immediately.
-    - If a missing input has arrived or an input has a newer version (`ready`), the run is released
-      `RELAUNCH_DELAY_S_MIN` seconds after it last requested a decision.
-    - If the node doesn't recognize the run, or one of its steps has no intent yet, the run is released after the
-      backoff in `_is_relaunch_due`.
+    - If all decisions have been made, the run is launched immediately.
+    - If a missing input has arrived or an input has a newer version, the run is launched `RELAUNCH_DELAY_S_MIN` seconds
+      after it last requested a decision.
+    - If the node doesn't recognize the run, or one of the run's steps has no intent yet, the run is launched after a
+      growing delay (see `_is_relaunch_due`).
     """
     match run_status.standing:
         case "decided":
@@ -359,10 +362,10 @@ def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_sinc
 
 
 def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
-    """Check whether a run that is on hold has waited long enough to be launched again.
+    """Check whether a run that is paused in the queue has waited long enough to be launched again.
 
-    The wait is measured from the run's last request for a decision. It must be half of the run's total time on hold,
-    clamped between `RELAUNCH_DELAY_S_MIN` and `RELAUNCH_DELAY_S_MAX`.
+    The required delay is half of the total time that the run has been paused, clamped between `RELAUNCH_DELAY_S_MIN`
+    and `RELAUNCH_DELAY_S_MAX`. It is counted from the run's last request for a decision.
     """
     delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
     return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay

@@ -52,7 +52,9 @@ class StepDecision:
 
 @dataclass(frozen=True, slots=True)
 class RunDecision:
-    """The launch gate's decision on a Dagster run: proceed, narrow it to its permitted part, hold it, or refuse it.
+    """The launch gate's decision on a Dagster run: proceed, run only the permitted part, pause it, or refuse it.
+
+    A run that is reduced to its permitted part is called *narrowed*.
 
     Attributes:
         slots: For a narrowed run, the asset partitions that may be materialized.
@@ -60,8 +62,8 @@ class RunDecision:
             everything downstream of them.
         steps: The node's decision on each step.
         causes: The causes that apply to the whole run and are not reported by any step.
-        duplicate_run_id: The ID of another run that is already on hold for the same decision, in which case this run
-            shouldn't be held too.
+        duplicate_run_id: The ID of another run that is already paused for the same decision. If there is one, this run
+            shouldn't be paused too.
         facts: The run's planned steps and partitions, if they were submitted to the node.
     """
 
@@ -114,14 +116,16 @@ def build_refusal_decision(code: str, message: str) -> RunDecision:
 
 
 def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
-    """Combine the node's decisions on a run's steps into one action: proceed, hold, refuse, or run only a part.
+    """Combine the node's decisions on a run's steps into one action: proceed, pause, refuse, or run only a part.
 
-    Steps that need no input from this run get a real decision. The other steps get only a prediction from a dry run.
+    A step whose inputs all come from outside the run gets a real decision. A step that reads another step's output gets
+    only a prediction, from a dry run.
 
-    - If any real decision is still pending, the run is held in the queue.
+    - If any real decision is still pending, the run is paused in the queue.
     - If an output is refused, or is predicted to be refused, it is excluded along with everything downstream of it.
-    - A predicted deferral doesn't hold the run, because the results of earlier steps may resolve it.
-    - If a permitted step has some outputs that are waiting for a requirement, those outputs are requested separately.
+    - A predicted deferral doesn't pause the run, because the results of earlier steps may resolve it.
+    - A permitted step may have some outputs that still await a requirement, such as an approval. Those outputs are set
+      aside for a separate run.
     """
     now = {unit.name: reply for unit, reply in zip(facts.ready_steps, response.steps, strict=True)}
     later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, response.later, strict=True)}
@@ -165,11 +169,11 @@ def _get_permitted_partitions(unit: PlannedStep, response: StepResponse) -> froz
 def _predict_permitted_partitions(
     unit: PlannedStep, response: ExplainResponse | None, permitted: set[AssetPartitionKey]
 ) -> frozenset[AssetPartitionKey]:
-    """Predict which output partitions will be permitted for a step that reads the results of the same run.
+    """Predict which output partitions will be permitted for a step that reads outputs of earlier steps in its run.
 
     The result is all of the step's output partitions if both of these are true, and is otherwise empty:
 
-    - Every input that the run itself produces is permitted.
+    - All of those earlier outputs are permitted.
     - The node's dry run doesn't predict a refusal.
     """
     is_refused = response is not None and response.outcome == "refuse"

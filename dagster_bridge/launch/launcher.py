@@ -239,10 +239,11 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The inner launcher's class, so that `isinstance` matches it. `type()` still returns this class.
+        """The wrapped launcher's class, so that `isinstance` treats this wrapper as an instance of that class.
 
-        Container executors read their image, namespace, or cluster from the Dagster instance's launcher, but only if
-        that launcher is an instance of their own launcher class.
+        Dagster's container executors rely on such a check. For example, the Kubernetes executor reads its image and
+        namespace from the run launcher only if the launcher is a `K8sRunLauncher`. `type()` still returns the wrapper's
+        own class.
         """
         return type(self._inner)
 
@@ -456,9 +457,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def notify_run_ended(self, run_id: str) -> None:
         """Notify the node that a run won't continue, so that the node can withdraw the run's intents.
 
-        An intent is not withdrawn if another run is also waiting for it. If the node is down, this method does nothing.
-        Comity's run coordinator notifies the node later, when it finds a finished run that the node still lists as on
-        hold.
+        An intent is not withdrawn if another run is also waiting for it.
+
+        If the node is down, this method does nothing, and Comity's run coordinator sends the notification later. The
+        coordinator does so when it finds that the node still lists a finished run as paused.
         """
         with contextlib.suppress(NodeError, ConfigError):
             self.get_client().abandon_run(AbandonRunRequest(run_id))

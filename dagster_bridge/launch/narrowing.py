@@ -1,8 +1,11 @@
 """Splits a partially permitted run into replacement runs, and chooses their assets, partition ranges, and tags.
 
-An existing run's selection can't be changed, so a partially permitted run is canceled, and a new run is created for
-each part. Each new run refers to the original run, and its ID is derived from the original run's ID. As a result, a
-retry after a crash finds the same new run, and no other run can take its place.
+Dagster can't change an existing run's asset selection. A partially permitted run is therefore canceled, and a new run
+is created for each part.
+
+Each new run refers to the original run, and has an ID that is derived from the original's ID. If the launcher crashes
+and retries, it therefore finds the runs that it already created. Unrelated runs can't pass as replacements, because
+their IDs don't match.
 """
 
 from __future__ import annotations
@@ -110,9 +113,9 @@ def create_replacement_runs(
 ) -> list[str]:
     """Create the runs that replace a partially permitted run, or find them if they already exist.
 
-    Returns one run ID for each item in `parts`, without submitting the runs. The node treats the first
-    `CONTINUATIONS_MAX` replacement runs as continuations of the original run. Any further runs request decisions as
-    independent runs.
+    Returns one run ID for each item in `parts`, without submitting the runs. The node recognizes only the first
+    `CONTINUATIONS_MAX` replacements as continuing the original run. Any further replacements must request their
+    decisions as if they were unrelated runs.
     """
     created: list[str] = []
     numbers = count()
@@ -140,7 +143,11 @@ def create_replacement_runs(
 
 
 def _build_replacement_tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
-    """Build a replacement run's tags from the original run's, omitting the Comity tags that describe the original."""
+    """Build the tags for a run that replaces part of a partially permitted run.
+
+    The original run's tags are copied, except for the Comity tags that apply only to the original. Its purpose and
+    launch ticket are kept.
+    """
     tags = {
         key: value
         for key, value in run.tags.items()

@@ -120,9 +120,10 @@ def _describe_declined_approvals(decision: RunDecision) -> list[str]:
 
 
 def build_released_tags() -> dict[str, str]:
-    """Build the tags for a run that is being released from hold.
+    """Build the tags for a paused run that is being released to launch again.
 
-    If the run is held again, its waiting time is still measured from the first hold.
+    The time of the first pause isn't reset. If the run is paused again, its total waiting time is therefore still
+    measured from then.
     """
     return {HOLD_TAG: RELEASED, NEEDS: NO_NEEDS}
 

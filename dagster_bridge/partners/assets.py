@@ -168,7 +168,7 @@ def _list_exchange_if_reachable(
 ) -> _PublishedCopies | None:
     """List the assets that are published in the exchange, or return `None` if the exchange is unreachable.
 
-    On `None`, the caller lists the assets that the node knows about instead.
+    If the result is `None`, the caller falls back to the partner assets that the node has records of.
     """
     try:
         published = _list_published_copies(shared, node_location)
@@ -238,8 +238,11 @@ def _select_published_or_outdated(
 ) -> list[PartnerAsset]:
     """Filter partners' asset versions down to those that are published in the exchange or shared directly.
 
-    Some unreadable versions are kept too, because their copies may have been deleted from the exchange. These are
-    out-of-date versions, and versions that have a problem but belong to a published asset.
+    A partner may delete an unusable version from the exchange, so two kinds of version are kept even without a copy
+    there:
+
+    - Versions that a withdrawal of consent has made out of date.
+    - Versions that steps can't read for another reason, if some partition of the same asset is published.
     """
     rows = list(assets)
     names = {slot.asset for slot in published}
@@ -265,9 +268,11 @@ def _select_published_or_outdated(
 def _list_published_copies(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
     """Map each asset partition that is published in the exchange to its exchange location and file name.
 
-    A partition counts as published if its file of signed records (the sidecar) is present. File names are not trusted,
-    so a location that is shared with only one partner contributes only that partner's assets. If a location can't be
-    listed, the listing cached in the node directory (`home`) is used.
+    A partition counts as published if the file with its signed records is present.
+
+    A file's path claims which member wrote it, but that claim isn't trusted. In a location that is configured for one
+    partner, files that claim another member are therefore ignored. If a location can't be listed, the listing cached in
+    the node directory (`home`) is used.
 
     Raises:
         `FileError`: if a location can't be listed and has no cached listing.
@@ -382,10 +387,10 @@ def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str
 def _define_partitions(
     asset: str, rows: list[PartnerAsset]
 ) -> tuple[dg.PartitionsDefinition[Any] | None, str]:
-    """Return a partner asset's partitions definition, and a label that shows whether the definition was guessed.
+    """Return a Dagster partitions definition for a partner's asset, and a label that says if it was guessed.
 
-    The label is an empty string unless the definition had to be guessed from the existing keys. It becomes the asset's
-    `PARTITIONING` metadata.
+    If the partner reports no usable partitioning, the definition is guessed from the existing partition keys. The label
+    is empty unless it was guessed. The caller stores the label in the asset's metadata, under the key `PARTITIONING`.
     """
     if rows[0].partitioning is not None:
         try:

@@ -234,7 +234,10 @@ def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset])
 
 
 def _find_complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
-    """Find the partitions that exist in every watched asset, and map each one to its record IDs, one per asset."""
+    """Find the partitions that exist in every asset that a sensor watches.
+
+    Each partition key maps to the IDs of its latest materialization records, one per asset.
+    """
     partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partitions):
         partitions.discard("")

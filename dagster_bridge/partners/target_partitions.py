@@ -15,13 +15,13 @@ from comity.dagster_bridge.introspection.partner_mappings import has_unknown_par
 def map_to_target_partitions(
     job: dg.JobDefinition, asset: str, versions: Mapping[str, str]
 ) -> dict[str, str]:
-    """Map each partition of a job to the versions of one partner asset that the partition would read.
+    """Map each partition of a job to the versions of one partner asset that it would read, such as a month's days.
 
     A partition of the job is omitted if any input that it needs is missing.
 
     Args:
-        versions: The latest version of each partition of the partner asset. This dict is returned unchanged if the job
-            doesn't read the asset.
+        versions: The ID of the latest version of each partition of the partner asset. If the job doesn't read the
+            asset, the result is a copy of this dict.
     """
     graph = job.asset_layer.asset_graph
     readers = [
@@ -80,9 +80,10 @@ def _find_complete_partitions(
 def _match_partitions_by_key(
     downstream: dg.PartitionsDefinition[Any] | None, versions: Mapping[str, str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Match upstream and target partitions by key, skipping keys that the target doesn't have.
+    """Pair each partition of a partner's asset with the partition of the sensor's job that has the same key.
 
-    Requesting a run for such a key would fail the whole sensor tick.
+    Keys that the job doesn't have are skipped, because requesting a run for such a key would fail the whole sensor
+    tick.
     """
     if downstream is None:
         yield "", list(versions)

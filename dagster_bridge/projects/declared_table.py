@@ -39,10 +39,10 @@ class DeclaredTable:
             yield target, get_partition_conditions(self.node, partition, self.table.partition_column)
 
     def contains_asset_data(self) -> bool:
-        """Check whether the asset's data is actually stored in the table that is declared for it.
+        """Check whether the asset's data is actually stored in the database table that is declared for it.
 
-        A table can be declared for many assets at once with a pattern. The pattern may also match an asset that returns
-        a DataFrame instead of writing to the table.
+        It may not be, because `govern(data=...)` can declare tables for many assets with one name pattern. The pattern
+        may also match an asset that returns a DataFrame instead of writing to a table.
         """
         producers = iter_asset_producers(self.node.assets_def) if self.node.is_materializable else ()
         write_kind = next(

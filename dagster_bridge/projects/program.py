@@ -148,11 +148,11 @@ def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, 
 def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
     """Return a JSON-compatible description of a project's assets, external inputs, and jobs, for `comity dev`.
 
-    Each asset's entry has these two keys, besides its name:
+    Besides its name, each asset has these two keys:
 
     - `unbound`: why the asset's record will have no content hash, or an empty string if it will have one.
-    - `stored_by`: the function or resource that writes the asset to its real location, or an empty string if the asset
-      is written to the trial run's own storage.
+    - `stored_by`: the function or resource that will write the asset to its real location, even under `comity dev`.
+      Empty if the asset is written to the separate storage that `comity dev` provides.
     """
     graph = definitions.resolve_asset_graph()
     assets = [
@@ -173,9 +173,13 @@ def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
 
 
 def _describe_asset_storage(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
-    """Yield each asset's key, the reason why it gets no content hash (if any), and what stores its data.
+    """Describe how each asset in an `AssetsDefinition` is stored under `comity dev`.
 
-    These are the `unbound` and `stored_by` values in the result of `describe_project`.
+    Each item is a tuple of:
+
+    - The asset's key.
+    - Why its record will have no content hash, or an empty string if it will have one.
+    - The function or resource that writes it, or an empty string if the default IO manager does.
     """
     for name, key in assets.keys_by_output_name.items():
         output = assets.node_def.output_def_named(name)
@@ -361,7 +365,7 @@ def _handle_request(
 def _exit_when_stdin_closes(parent: int, run_requested: threading.Event) -> None:
     """Set the `run_requested` event when the parent process writes to stdin, and exit when stdin is closed.
 
-    The exit skips all cleanup, which is acceptable because this process runs only previews.
+    The exit skips all cleanup, which is acceptable because this process never executes production runs.
     """
     while os.read(parent, _INPUT_BYTES):
         run_requested.set()
@@ -371,8 +375,8 @@ def _exit_when_stdin_closes(parent: int, run_requested: threading.Event) -> None
 def format_project_traceback(exc: BaseException) -> list[str]:
     """Format an exception as lines of text, showing only the last traceback frames in the project's own files.
 
-    If Dagster wrapped an error from the project, the project's error is shown. The errors that caused it follow,
-    because a component's error mentions only the component's file.
+    If Dagster wrapped an error from the project, the wrapper is skipped. The chained causes of the project's error are
+    listed after it, because an error from a Dagster component mentions only the component's file.
     """
     chain = _list_error_chain(exc)
     while len(chain) > 1 and not _extract_project_frames(chain[0]):

@@ -31,7 +31,10 @@ class ProjectError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class SelectedJob:
-    """The Dagster job for one run, with the reason for each selected asset or check that the run must skip."""
+    """The Dagster job to run for an asset selection, and the selected assets or checks that it can't include.
+
+    `skipped` gives the reason for each omission.
+    """
 
     job: dg.JobDefinition
     skipped: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -132,9 +135,9 @@ def _add_required_neighbors(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.A
 def add_missing_dynamic_partition(
     partitions: Iterable[dg.PartitionsDefinition[Any] | None], partition: str, instance: dg.DagsterInstance
 ) -> None:
-    """Register a partition key with every dynamic partitions definition, unless some definition already has the key.
+    """Add a partition key to every dynamic partitions definition, unless some definition already has the key.
 
-    A trial run needs this because no sensor has run to add dynamic partitions.
+    A run under `comity dev` needs this, because the sensor that would normally add the partition hasn't run.
     """
     reasons = (
         explain_missing_partition(kind, partition, instance) for kind in partitions if kind is not None

@@ -215,7 +215,11 @@ def _list_ast_nodes(assets: dg.AssetsDefinition) -> list[ast.AST]:
 
 
 def _scan_code_for_columns(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
-    """Return the columns that an asset's function definitely returns, and all short string literals in its code."""
+    """Scan the source code of an asset's function for column names.
+
+    Returns the columns that the function definitely returns, and its short string literals, which might also be column
+    names.
+    """
     nodes = _list_ast_nodes(assets)
     strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
