@@ -64,7 +64,8 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 class StoreScan:
     """A point-in-time view of a node's append-only logs, for an audit report on one period.
 
-    The entries (leaves) of all logs are numbered consecutively from 0. An entry's number is its *leaf index*.
+    The entries (leaves) of all logs are numbered consecutively from 0. An entry's number is its *leaf index*, which
+    the SQL queries call `place`.
 
     Attributes:
         logs: the number of entries in each log, keyed by log name, oldest log first. It is empty if only older Comity

@@ -109,7 +109,7 @@ def _iter_expiry_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
 
 
 def _iter_partner_certificate_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
-    """Yield a health problem for each partner whose node certificate expires soon.
+    """Yield a health problem for each soon-to-expire node certificate that belongs to a partner.
 
     Certificates that have already expired are skipped, because the status reports them among that partner's own
     problems.

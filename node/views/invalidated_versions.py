@@ -68,10 +68,11 @@ class InvalidatedVersion:
 def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersion]:
     """List the organization's own versions that are invalidated or tainted.
 
-    The list has two parts, each sorted newest first:
+    The list has three parts, each sorted newest first:
 
     1. Versions that the organization itself rolled back or quarantined.
-    2. Versions that were reported as tainted or out of date.
+    2. Versions that were reported as tainted.
+    3. Versions that were reported as out of date.
     """
     record_set, member = core.record_set, core.identity.member
     retractions = [

@@ -77,7 +77,7 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -
 class PageCursor:
     """The position at which a page starts in a newest-first list of several members' entries.
 
-    The first page gives each member an equal number of entries, so it may go further back in time for some members.
+    The first page gives each member an equal share of the space, so it may go further back in time for some members.
     `members` stores a separate starting position for each of those members, so that later pages neither repeat nor skip
     an entry.
     """
