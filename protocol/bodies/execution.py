@@ -121,7 +121,7 @@ class Crossing(CanonicalStruct, frozen=True):
 
 
 class PartitionGroup(CanonicalStruct, frozen=True):
-    """One output of an intent: a set of partitions of one asset, which voters evaluate together.
+    """One output of an intent: a set of one asset's partitions that are alike, so voters evaluate them together.
 
     Attributes:
         columns: the declared output columns. Empty if the output is not a table.

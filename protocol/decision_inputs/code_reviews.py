@@ -79,7 +79,8 @@ def get_asset_pattern(statement: Observation) -> str:
 def list_matchable_names(asset: str) -> tuple[str, ...]:
     """Return the names to try when matching an asset against the pattern in a code review or a credential.
 
-    Most assets have only their own name. An agent's extract also matches under the name of its source table.
+    Most assets have only their own name. An extract (a restricted copy of a table) also matches under the name of its
+    source table.
     """
     return (asset, table) if (table := get_extract_source(asset)) else (asset,)
 

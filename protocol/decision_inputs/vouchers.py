@@ -41,9 +41,9 @@ _PLACEHOLDER_OWNER: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invali
 
 
 class Destination(CanonicalStruct, frozen=True, order=True):
-    """A permitted destination for data: the assets that match a pattern in another coalition (`to`).
+    """A destination for data: the assets that match a pattern in another coalition (`to`).
 
-    `purpose` limits what the data may be used for there. If it is empty, every purpose is allowed.
+    `purpose` is what the data is used for there. An empty `purpose` matches every purpose.
     """
 
     to: Digest

@@ -157,7 +157,7 @@ class AggregateRow(PoolingStruct, frozen=True, array_like=True):
 class SiteResponse(PoolingStruct, frozen=True):
     """Everything that a site returns for one pooled query.
 
-    The response has one row per group. Groups that are smaller than the minimum group size (`least_group`) are left
+    The response has one row per group. Groups with fewer people than the minimum group size (`least_group`) are left
     out, so a missing group may be either small or empty.
 
     Attributes:
