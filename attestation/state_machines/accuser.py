@@ -79,7 +79,8 @@ def prove_contradictions(
 def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, second: AnyRecord) -> bool:
     """Check whether to skip writing a proof that a member signed two contradictory records.
 
-    A proof is skipped if it would add nothing, or if this node has reached its limit of proofs against that member.
+    Proof of a double vote is skipped if it would add nothing. Any other proof is skipped if this node has reached its
+    limit of proofs of that kind against the member.
     """
     if has_body_type(first, Vote) and has_body_type(second, Vote):
         epochs = [e for vote in (first, second) if (e := record_set.epochs.get(vote.body.epoch)) is not None]

@@ -101,7 +101,8 @@ class BallotTracker:
         """Count a verified first-phase (`prepare`) or final (`commit`) vote on the next epoch.
 
         Other records are ignored. A vote must be signed with the ballot key that the current epoch lists for the
-        member, or with a key that the member certified later. Each member counts once toward a quorum.
+        member, or with a key that the member certified after the ballot key was first listed. Each member counts once
+        toward a quorum.
 
         Each member's final vote from the latest round is also stored, because it limits which epochs that member may
         vote for in later rounds.

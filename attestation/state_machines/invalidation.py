@@ -199,8 +199,8 @@ def retract_failed_version(
     """Roll back or quarantine one of this organization's versions after it has failed verification.
 
     A quarantine only blocks the failed version. A rollback also restores the latest earlier version in the same
-    environment, skipping any that were rolled back or quarantined. A rollback is chosen if all of the following are
-    true:
+    environment, skipping any that were rolled back or quarantined. The version is quarantined unless all of the
+    following are true:
 
     - The failed version is its partition's latest, and its intent declares the step reversible.
     - It wasn't written by a dry run, a sample, or an isolated run (`ISOLATED_ENVIRONMENTS`).

@@ -3,9 +3,9 @@
 Those records approve a copy, decline it, or state that it was made. Whether a copy is allowed depends on policy, on
 approvals, and on the consent of the data's other owners.
 
-An approval is a record of the type `released_to`. It is signed by a person or an organization, and always has an
-expiry. An approval for one version refers to that version's materialization record. An approval for all versions of an
-asset refers to a digest of the asset's name.
+An approval is an observation record with the claim `released_to`. It is signed by a person or an organization, and
+always has an expiry. An approval for one version refers to that version's materialization record. An approval for all
+versions of an asset refers to a digest of the asset's name.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -327,7 +327,8 @@ def iter_copy_decisions(
     Each decision is paired with the signer's authority classes that count for this copy. None count if the signer isn't
     a person in the writer's organization, or if the signer requested the step that wrote the version.
 
-    A decision is invalid if it, or its signer's credential, is revoked or suspended at time `t`. In addition:
+    A decision is invalid if it, or any credential in its signer's chain, is revoked or suspended at time `t`. In
+    addition:
 
     - An approval must match the version's content digest and be within its validity period.
     - After the node is restored from a backup, it temporarily distrusts some credentials. Approvals under them are

@@ -618,8 +618,8 @@ def _downgrade_run_outcome(context: StepExecutionContext, outcome: str) -> None:
 
     The launch gate sets this tag when it launches the run. Without the tag, this function does nothing.
 
-    The outcome can get worse after launch for two reasons. A step that reads another step's output is decided only when
-    it starts, and a permitted step may still fail.
+    The outcome can get worse after launch for two reasons. A step that reads an output of the same run is decided only
+    when it starts, and a permitted step may still fail.
     """
     if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_WORST_FIRST:
         return
