@@ -51,8 +51,8 @@ class HandshakeRateLimiter:
 
         An address from which a member has authenticated has its own rate limit. All other addresses share two limits:
 
-        - One is reserved for the first `ATTEMPTS_MAX` attempts from each address, so that a flood can't lock out
-          newcomers.
+        - One is reserved for the first `ATTEMPTS_MAX` attempts from each address in a time window, so that repeated
+          attempts from one address can't lock out invitees.
         - The other is open to any attempt.
         """
         source = _normalize_source_address(address)
