@@ -305,7 +305,7 @@ def select_quorum_commits(
 
 
 def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
-    """Return an epoch record without redundant signatures, such as a member's second signature.
+    """Return an epoch record without redundant signatures, which don't affect who counts as having signed it.
 
     Redundant signatures can arise when several copies of the record are signed in parallel.
     """
@@ -432,7 +432,8 @@ def _require_no_redundant_signature(
 ) -> None:
     """Reject an epoch that has an unnecessary signature, such as a non-member's or a member's second one.
 
-    This ensures that the record contains no signature bytes that go unchecked.
+    This ensures that the record contains no signature bytes that go unchecked. A member whose keys change may still
+    sign twice: once with an old key, and once with a new key.
     """
     if _find_redundant_signing_key(record, old, new) is not None:
         raise VerificationError(

@@ -150,9 +150,9 @@ def verify_record(
     revocation are checked when a vote request is evaluated.
 
     Args:
-        verified_before: whether an earlier process of this node already verified exactly these bytes. If so, three
-            checks are skipped: the signature, the name in the record's header, and the content of a proof of
-            misbehavior.
+        verified_before: whether an earlier process of this node already verified exactly these bytes. If so, these
+            aren't checked again: the signature, the name in the record's header, the holder and key in a certificate or
+            credential, and the content of a proof of misbehavior.
 
     Raises:
         `VerificationError`: with the reason `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`,

@@ -251,7 +251,7 @@ def _find_vouched_origins(
     records: Mapping[bytes, AnyRecord],
     record_set: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
-    """Return the vouched data from other coalitions that the asset versions in `versions` were derived from.
+    """Return the vouched data from other coalitions that the asset versions in `versions` read directly.
 
     Each item is a pair: the ID of the intent that wrote one of those versions, and a voucher with the data that it
     covers.
@@ -318,9 +318,9 @@ def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Itera
 
 
 def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
-    """Yield warnings for the verification report about permits that were issued under an outdated epoch.
+    """Yield notes for the verification report about permits that were issued under an outdated epoch.
 
-    A permit gets a warning if it was issued more than `LEASE_S` seconds after the next epoch was drafted. Either the
+    A permit is reported if it was issued more than `LEASE_S` seconds after the next epoch was drafted. Either the
     members were slow to sign the new epoch, or someone used old keys.
     """
     by_number = {state.number: state for state in epochs.values()}

@@ -337,7 +337,7 @@ class _ConflictIndex:
 
         Two records conflict, and both become invalid, in either of these cases:
 
-        - They have the same kind, signer, name, and sequence number.
+        - They are named governance records with the same kind, signer, name, and sequence number.
         - They describe the same version number of an asset partition.
 
         In addition, if `record` is a data owner's own policy, it invalidates and replaces earlier versions of that

@@ -162,8 +162,8 @@ def build_declared_crossing_sources(
 ) -> list[CrossingSource]:
     """Return the inputs that a group of outputs reads from other coalitions, with the tiers the writer declared.
 
-    Vouchers are ignored. Each input's owners are limited to those that have been members of this coalition, because
-    only they can allow the data to flow to a lower tier here.
+    Vouchers are ignored. From version 3 of the evaluation rules on, each input's owners are limited to those that have
+    been members of this coalition, because only they can allow the data to flow to a lower tier here.
     """
     sources: list[CrossingSource] = []
     for crossing in group.crossings:

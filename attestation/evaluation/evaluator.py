@@ -716,7 +716,7 @@ def _check_group_inputs(
 
     All partitions in the group are evaluated together, so their inputs must be alike. Besides the group's shared
     inputs, either every partition or no partition must have its own inputs. These per-partition inputs must have the
-    same owners, classes, and restrictions for every partition.
+    same recorded metadata, such as tier, owners, classes, and restrictions, for every partition.
 
     An input is left out of the result in any of these cases:
 

@@ -120,7 +120,7 @@ class _ExportSettings:
         """Remove inherited column classes as the export settings specify, for an output that declares its columns.
 
         A column that is marked `plain` (not personal data) loses its inherited classes before rules are evaluated. A
-        masked column keeps its classes until afterward, because a rule may select that column by class.
+        masked column loses only `personal`, and only after evaluation, because a rule may select that column by class.
         """
         listed = get_listed_column_classes(self._governance, self._group.asset)
         evaluated, recorded, withheld_labels = (dict[str, tuple[Label, ...]]() for _ in range(3))

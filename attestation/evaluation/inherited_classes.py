@@ -317,8 +317,8 @@ def collect_input_column_classes(
     Classes of columns that the version doesn't have are dropped. The version's columns are taken from its permit if
     possible, and otherwise from its materialization record. If neither lists any columns, no class is dropped.
 
-    An input can also be an earlier output of the same step. It then doesn't pass on the classes of its withheld
-    columns.
+    An input can also be an earlier output of the same step. It then doesn't pass on any class that its obligations
+    require it to withhold.
 
     Args:
         output_patterns: the column name patterns by which the output's policy entry assigns classes (`column_classes`).

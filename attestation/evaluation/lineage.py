@@ -265,8 +265,11 @@ def _find_content_problem(
     """Return a refusal if a version's columns, inputs, or metadata violate its permit, or else `None`.
 
     The metadata includes the version's owners, classes, and restrictions. Each input must be listed in the intent,
-    unless it is an earlier output that the same step committed under the same permit. If the step ran in a
-    hardware-attested process, the permit may specify that process's key. The content must then be signed with that key.
+    unless it is an earlier output of the same step. Such an output must be declared as a parent of the version, and be
+    committed under the same permit.
+
+    If the step ran in a hardware-attested process, the permit may specify that process's key. The content must then be
+    signed with that key.
     """
     body, group, claim = materialization.body, permitted.group, permitted.claim
     if extra_columns := permitted.find_disallowed_columns(body.content.columns):

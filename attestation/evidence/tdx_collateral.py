@@ -216,7 +216,7 @@ def _select_signed_statement(
     name: str,
     verdict: EvidenceVerdict,
 ) -> _CollateralContent | None:
-    """Return the newest of Intel's firmware status files that has a valid signature, preferring unexpired files.
+    """Return the newest validly signed Intel firmware status file, preferring files that are currently valid.
 
     An expired file is returned if there is no current one, because it can still report that firmware is `Revoked`.
     """

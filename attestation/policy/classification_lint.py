@@ -327,8 +327,8 @@ def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
 def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Yield warnings about columns that a policy lists as needed for a purpose, but that no asset's entry lists.
 
-    An entry that lists no columns could have any column. If the policy has such an entry, only likely misspellings of a
-    listed column get a warning.
+    An entry that lists no columns could have any column. If any of the epoch's policies has such an entry, only likely
+    misspellings of a listed column get a warning.
     """
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     all_columns_listed = bool(rules) and all(rule.columns for rule in rules)

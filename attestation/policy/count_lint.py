@@ -367,7 +367,7 @@ def _lint_count_obligation(
 def is_valid_min_count(parameters: Mapping[str, Parameter]) -> bool:
     """Check whether a `min_count` obligation has the parameters that a step needs in order to apply it.
 
-    This check is separate from voting, which accepts an obligation with any parameters.
+    This check is separate from voting, which accepts a `min_count` obligation with any parameters.
     """
     if set(parameters) != {"column", "least"}:
         return False

@@ -656,7 +656,7 @@ class _RuleEvaluator:
         return normalize_outcome(outcome, self._full)
 
     def _build_cause_parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
-        """Return the details for a cause that reports which columns a rule blocked.
+        """Return the details for a cause that reports which columns a rule blocked, or which no rule permitted.
 
         They list the affected columns, and the inherited classes that made the rule match.
         """
