@@ -21,7 +21,7 @@ from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.verified import VerifiedRecord
 
 OfferRecord: TypeAlias = VerifiedRecord[Offer]
-QuestionRecord: TypeAlias = VerifiedRecord[PooledQuery]
+PooledQueryRecord: TypeAlias = VerifiedRecord[PooledQuery]
 
 
 def get_current_pool_tables(record_set: RecordSet) -> dict[str, TableTerms]:
@@ -54,11 +54,11 @@ def is_withdrawn(record_set: RecordSet, offer: OfferRecord) -> bool:
     )
 
 
-def _describe_kind(record: OfferRecord | QuestionRecord) -> str:
+def _describe_kind(record: OfferRecord | PooledQueryRecord) -> str:
     return "query" if record.header.kind == "question" else "offer"
 
 
-def explain_why_inactive(record_set: RecordSet, record: OfferRecord | QuestionRecord, t: int) -> str:
+def explain_why_inactive(record_set: RecordSet, record: OfferRecord | PooledQueryRecord, t: int) -> str:
     """Return why an offer or a pooled query is no longer valid at time `t`, or an empty string if it is valid."""
     terms = get_current_pool_tables(record_set).get(record.body.table)
     if terms is None or compute_terms_digest(terms) != record.body.terms:
@@ -73,7 +73,7 @@ def explain_why_inactive(record_set: RecordSet, record: OfferRecord | QuestionRe
 
 def find_originating_query(
     record_set: RecordSet, materialization: VerifiedRecord[MaterializationRecord]
-) -> QuestionRecord | None:
+) -> PooledQueryRecord | None:
     """Return the pooled query that produced a site response or a combined result, or `None` if it isn't known.
 
     Only the coalition in which the query was sent has its record.

@@ -340,8 +340,8 @@ class GovernedStep(StepLifecycle):
         """Return a step function's result without the metadata that Dagster must not log.
 
         If data is withheld or sealed, the result's metadata is removed, because it could reveal that data. However, a
-        Dagster `Output` keeps its metadata for now, because the IO manager needs it. `ProjectStores.redact_for_log`
-        removes that metadata before Dagster logs the output.
+        Dagster `Output` keeps its metadata for now, because the IO manager needs it.
+        `ProjectStores.inspect_and_redact_output` removes that metadata before Dagster logs the output.
         """
         self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
         if not (self._has_seen_withheld or self.has_sealed_data):

@@ -220,7 +220,7 @@ class ProjectStores:
         # The IO manager combines partitions and selects columns.
         return lake.load()
 
-    def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
+    def inspect_and_redact_output(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """Return an output as Dagster may log it, without metadata or tags if the step has seen protected values.
 
         Protected values are those that are sealed or withheld. The output is first scanned for copies of classified

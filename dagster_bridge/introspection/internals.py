@@ -113,7 +113,7 @@ class StorageHooks(Protocol):
         """Load an input with an IO manager or input manager, and raise an error if the step may not read the input."""
         ...
 
-    def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
+    def inspect_and_redact_output(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """Return an output without the metadata that must not appear in Dagster's event log.
 
         The IO manager still receives all of the metadata.
@@ -477,7 +477,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
     @patch_function(execute_step, TYPE_CHECK_OUTPUT)
     def forward_output(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
         gate = get_op_gate(context.op_def)
-        redacted = output if gate is None else stores.redact_for_log(gate, context, output)
+        redacted = output if gate is None else stores.inspect_and_redact_output(gate, context, output)
         with (
             contextlib.nullcontext()
             if redacted is output

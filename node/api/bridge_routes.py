@@ -222,7 +222,7 @@ async def report_returned_columns(at: NodeContextParam, body: ReturnedColumns) -
 async def verify_input_read(at: NodeContextParam, body: ReadRequest) -> Response:
     """Check whether an input's bytes may be used."""
     await at.authorize_request(body)
-    return build_json_response(await api_steps.verify_read(at.service, body))
+    return build_json_response(await api_steps.handle_read_request(at.service, body))
 
 
 @routes.post("/table-reads", TableReadResponse)
@@ -236,7 +236,9 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
     """Start work on an output."""
     await at.authorize_request(body)
     return await at.call_and_respond(
-        lambda: sealing_keys.start_output(at.core, at.dependencies.home, body, at.compute_first_sent_time())
+        lambda: sealing_keys.record_start_and_issue_key(
+            at.core, at.dependencies.home, body, at.compute_first_sent_time()
+        )
     )
 
 

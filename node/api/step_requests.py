@@ -70,12 +70,12 @@ async def submit_and_wait(service: CoalitionService, config: Config, request: St
     await prefetch_step_inputs(service, request)
     core = service.core
 
-    def submit_intent() -> StepResponse:
+    def submit_and_withdraw_replaced() -> StepResponse:
         submitted = decisions.submit_step(core, request, get_step_defaults(core, config))
         withdraw_replaced_intents(core, request, submitted.intent)
         return submitted
 
-    response = await service.call(submit_intent)
+    response = await service.call(submit_and_withdraw_replaced)
     if _has_final_outcome(response):
         return response
     return await wait_for_decision(
@@ -111,7 +111,7 @@ async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: fl
     return await service.call(get_response, by_asset=True)
 
 
-async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadResponse:
+async def handle_read_request(service: CoalitionService, request: ReadRequest) -> ReadResponse:
     """Verify that an input's bytes match the version that the reading step should be using.
 
     If the step has an intent, the decision on that intent determines the version. Otherwise, the step must use the

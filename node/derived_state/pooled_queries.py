@@ -15,7 +15,7 @@ from comity.attestation.authority.credentials import (
     verify_credential_chain,
 )
 from comity.attestation.state_machines.pooling import (
-    QuestionRecord,
+    PooledQueryRecord,
     explain_why_inactive,
     get_current_pool_tables,
     get_latest_offers,
@@ -39,7 +39,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 
 def iter_pooled_queries(
     core: CoalitionCore, *, since: int = 0, requester: str | None = None
-) -> Iterator[QuestionRecord]:
+) -> Iterator[PooledQueryRecord]:
     """Yield the records of a coalition's pooled queries, newest first."""
     before = core.clock.now() + VOTE_REQUEST_AHEAD_S + 1, b""
     while page := core.store.find_by_kind(
@@ -49,7 +49,7 @@ def iter_pooled_queries(
         yield from core.record_set.get_all((record.id for record in page), PooledQuery)
 
 
-def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
+def get_own_query_asset_id(core: CoalitionCore, question: PooledQueryRecord, kind: str) -> str:
     """Return the ID of the asset in which this organization stores its output for a pooled query.
 
     `kind` selects the output: `SITE_RESPONSES` for the organization's own response as a site, or `POOLED` for the
@@ -59,7 +59,7 @@ def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: 
 
 
 def iter_own_query_versions(
-    core: CoalitionCore, question: QuestionRecord, kind: str = SITE_RESPONSES
+    core: CoalitionCore, question: PooledQueryRecord, kind: str = SITE_RESPONSES
 ) -> Iterator[VersionRecord]:
     """Yield the versions of this organization's output for a pooled query, newest first.
 
@@ -71,7 +71,7 @@ def iter_own_query_versions(
         yield from iter_versions_from_head(core, head)
 
 
-def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str:
+def explain_query_declined(core: CoalitionCore, question: PooledQueryRecord) -> str:
     """Explain why this organization doesn't respond to a pooled query, or return an empty string if it does.
 
     The reason reveals nothing private, because every member could derive it.
@@ -91,7 +91,7 @@ def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str
     return ""
 
 
-def explain_query_invalid(core: CoalitionCore, question: QuestionRecord) -> str:
+def explain_query_invalid(core: CoalitionCore, question: PooledQueryRecord) -> str:
     """Explain why a pooled query is invalid at every site, or return an empty string if it is valid."""
     body, now = question.body, core.clock.now()
     if reason := explain_why_inactive(core.record_set, question, now):
@@ -108,7 +108,7 @@ def explain_query_invalid(core: CoalitionCore, question: QuestionRecord) -> str:
     return _explain_credential_problem(core, question)
 
 
-def _explain_credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
+def _explain_credential_problem(core: CoalitionCore, question: PooledQueryRecord) -> str:
     """Explain why the requester's credential doesn't allow the step that pools a query's responses.
 
     Returns an empty string if the credential allows that step.

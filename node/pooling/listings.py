@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.pooling import (
     OfferRecord,
-    QuestionRecord,
+    PooledQueryRecord,
     explain_why_inactive,
     get_current_pool_tables,
     get_latest_offers,
@@ -137,7 +137,7 @@ def load_query_entries(
     yield entries
 
 
-def build_query_entry(core: CoalitionCore, query: QuestionRecord) -> PooledQueryEntry:
+def build_query_entry(core: CoalitionCore, query: PooledQueryRecord) -> PooledQueryEntry:
     body, is_own = query.body, query.member == core.identity.member
     pooled = next(iter_own_query_versions(core, query, POOLED), None)
     return PooledQueryEntry(
@@ -159,7 +159,7 @@ def build_query_entry(core: CoalitionCore, query: QuestionRecord) -> PooledQuery
 def _add_response_status(
     core: CoalitionCore,
     home: NodeDirectory,
-    query: QuestionRecord,
+    query: PooledQueryRecord,
     entry: PooledQueryEntry,
     failure: ResponseStatus | None,
 ) -> PooledQueryEntry:

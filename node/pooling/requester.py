@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.state_machines.pooling import (
-    QuestionRecord,
+    PooledQueryRecord,
     find_originating_offer,
     find_originating_query,
     get_current_pool_tables,
@@ -73,7 +73,9 @@ def _build_query_refusal(message: str, hint: str = "") -> RequestRefusedError:
     return RequestRefusedError("question_refused", message, 409, hint)
 
 
-def submit_query(core: CoalitionCore, request: PooledQueryRequest, defaults: StepDefaults) -> QuestionRecord:
+def submit_query(
+    core: CoalitionCore, request: PooledQueryRequest, defaults: StepDefaults
+) -> PooledQueryRecord:
     """Sign and publish a pooled query, or reuse an identical open query to exactly the same sites.
 
     Raises:
@@ -126,7 +128,7 @@ def _is_same_query(earlier: PooledQuery, new: PooledQuery) -> bool:
     return all(getattr(earlier, name) == getattr(new, name) for name in fields)
 
 
-def require_own_query(core: CoalitionCore, query_id: str) -> QuestionRecord:
+def require_own_query(core: CoalitionCore, query_id: str) -> PooledQueryRecord:
     record = core.record_set.get(parse_hex_id(query_id, "question"), PooledQuery)
     if record is None or record.member != core.identity.member:
         raise RequestRefusedError(
@@ -136,7 +138,7 @@ def require_own_query(core: CoalitionCore, query_id: str) -> QuestionRecord:
 
 
 async def fetch_site_response(
-    service: CoalitionService, site: Site, query: QuestionRecord, request: CollectRequest
+    service: CoalitionService, site: Site, query: PooledQueryRecord, request: CollectRequest
 ) -> CollectResponse:
     """Request a site's response to a pooled query.
 
@@ -170,7 +172,7 @@ async def fetch_site_response(
     return await service.call(_accept_site_response, core, query, request, reply)
 
 
-def _guess_wait_reason(core: CoalitionCore, query: QuestionRecord, site: str) -> str:
+def _guess_wait_reason(core: CoalitionCore, query: PooledQueryRecord, site: str) -> str:
     """Infer from a site's offer why its response is pending, because the site doesn't give a reason."""
     approvals = list_required_approvals(
         core.record_set, get_latest_offers(core.record_set, query.body.table).get(site)
@@ -195,7 +197,7 @@ async def _request_reply_from_node(
 
 
 def _build_site_request(
-    core: CoalitionCore, query: QuestionRecord, request: CollectRequest
+    core: CoalitionCore, query: PooledQueryRecord, request: CollectRequest
 ) -> SiteQueryFrame:
     pooled = next(iter_own_query_versions(core, query, POOLED), None)
     input_versions = core.record_set.get_all(
@@ -211,7 +213,7 @@ def _build_site_request(
 
 
 def _accept_site_response(
-    core: CoalitionCore, query: QuestionRecord, request: CollectRequest, reply: SiteResponseFrame
+    core: CoalitionCore, query: PooledQueryRecord, request: CollectRequest, reply: SiteResponseFrame
 ) -> CollectResponse:
     asset = build_query_asset_id(request.site, SITE_RESPONSES, query.body.table, core.coalition, query.id)
     try:

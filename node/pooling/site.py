@@ -21,7 +21,7 @@ import trio
 
 from comity.attestation.state_machines.pooling import (
     OfferRecord,
-    QuestionRecord,
+    PooledQueryRecord,
     explain_why_inactive,
     get_current_pool_tables,
 )
@@ -210,7 +210,7 @@ class Site:
             return SiteResponseFrame("waits")
 
     async def _wait_for_response(
-        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None
+        self, service: CoalitionService, query: PooledQueryRecord, pooled: bytes | None
     ) -> ResponseStatus | None:
         """Wait briefly for the response to a query to be prepared, and return its status or `None` on timeout.
 
@@ -240,7 +240,7 @@ class Site:
         return None
 
     async def _prepare_response(
-        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
+        self, service: CoalitionService, query: PooledQueryRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
         """Compute a new response to a pooled query if necessary, and return the response's status.
 
@@ -265,7 +265,7 @@ class Site:
         return status
 
     async def _compute_until_settled(
-        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
+        self, service: CoalitionService, query: PooledQueryRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
         core, conflicts, tries = service.core, False, 0
         while True:
@@ -287,7 +287,7 @@ class Site:
             conflicts, tries = False, tries + 1
 
     async def _compute_response(
-        self, service: CoalitionService, query: QuestionRecord, job: SiteResponseJob
+        self, service: CoalitionService, query: PooledQueryRecord, job: SiteResponseJob
     ) -> ResponseStatus | None:
         """Have the runner compute a new version of a response, and save its file.
 
@@ -308,7 +308,7 @@ class Site:
         return None
 
     async def _add_to_history(
-        self, service: CoalitionService, query: QuestionRecord, response: VersionRecord
+        self, service: CoalitionService, query: PooledQueryRecord, response: VersionRecord
     ) -> bool:
         """Add a pooled query response to the site's history of sent responses, if it is still safe to send.
 
@@ -378,7 +378,7 @@ def _list_open_query_rows(core: CoalitionCore, after: int) -> list[int]:
     return core.store.list_row_numbers("question", core.clock.now() - QUERY_OPEN_S_MAX, after)
 
 
-def _iter_unanswered_queries(core: CoalitionCore, row_ids: list[int]) -> Iterator[list[QuestionRecord]]:
+def _iter_unanswered_queries(core: CoalitionCore, row_ids: list[int]) -> Iterator[list[PooledQueryRecord]]:
     """Yield pages of the queries that this site accepts but hasn't computed a response for.
 
     Other work can run between pages.

@@ -15,7 +15,7 @@ from typing import Final, Literal
 from comity.attestation.state_machines.invalidation import is_version_out_of_date
 from comity.attestation.state_machines.pooling import (
     OfferRecord,
-    QuestionRecord,
+    PooledQueryRecord,
     find_originating_query,
     get_current_pool_tables,
     list_required_approvals,
@@ -68,7 +68,7 @@ class ResponseStatus:
         return SiteResponseFrame(state, self.reason[:255] if self.is_public else "")
 
 
-def get_response_status(core: CoalitionCore, home: NodeDirectory, query: QuestionRecord) -> ResponseStatus:
+def get_response_status(core: CoalitionCore, home: NodeDirectory, query: PooledQueryRecord) -> ResponseStatus:
     """Return the status of the newest version of this site's response to a pooled query.
 
     The status is `unanswered` if there is no response yet, or if the existing one is unusable and recomputing it could
@@ -100,7 +100,12 @@ def get_response_status(core: CoalitionCore, home: NodeDirectory, query: Questio
 
 
 def plan_response(
-    core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, pooled: bytes | None, *, conflicts: bool
+    core: CoalitionCore,
+    home: NodeDirectory,
+    query: PooledQueryRecord,
+    pooled: bytes | None,
+    *,
+    conflicts: bool,
 ) -> ResponseStatus | SiteResponseJob:
     """Return a job that computes a site's new response to a pooled query, or the current status if none is needed.
 
@@ -147,7 +152,7 @@ def plan_response(
 
 
 def _check_daily_limit(
-    core: CoalitionCore, query: QuestionRecord, offer: OfferRecord
+    core: CoalitionCore, query: PooledQueryRecord, offer: OfferRecord
 ) -> ResponseStatus | None:
     """Return a waiting status if the requester has reached today's limit of responses for a table, or `None`.
 
@@ -172,7 +177,7 @@ def _check_daily_limit(
 def _build_response_job(
     core: CoalitionCore,
     home: NodeDirectory,
-    query: QuestionRecord,
+    query: PooledQueryRecord,
     offer: OfferRecord,
     previous: VersionRecord | None,
 ) -> SiteResponseJob:
@@ -224,7 +229,7 @@ def _list_answered_queries(core: CoalitionCore, table: str) -> list[str]:
     return list(dict.fromkeys(reversed(list(islice(answered_sql, REPLAYED_QUERIES_MAX)))))
 
 
-def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[VersionRecord]:
+def list_sent_responses(core: CoalitionCore, query: PooledQueryRecord) -> list[VersionRecord]:
     """Return the versions of this site's response to a query that were sent to the requester, newest first."""
     return [
         response
@@ -234,7 +239,7 @@ def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[Vers
 
 
 def release_response(
-    core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, response: VersionRecord
+    core: CoalitionCore, home: NodeDirectory, query: PooledQueryRecord, response: VersionRecord
 ) -> SiteResponseFrame:
     """Check that a site may send its response to a pooled query, and return the message for the requester.
 

@@ -170,7 +170,7 @@ def test_each_one_line_rule_produces_expected_values(north, reader, restricted):
         assert table.get(column) == values, line
         assert "p1@mail" not in str(table), line
         if line.startswith(("without_listed", "min_group")):
-            assert reader.rows("from export") == list(zip(*table.values(), strict=True)), line
+            assert reader.query_rows("from export") == list(zip(*table.values(), strict=True)), line
 
 
 @pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
@@ -181,7 +181,7 @@ def test_raw_values_in_version_predating_rule_are_unreadable(north, reader, line
         row["asset"]: row["columns"]
         for row in publish(north, line, "", POLICY.replace("*email", "email"))["outdated"]
     }
-    assert "p1@mail" not in str(reader.call("query", sql="from export"))
+    assert "p1@mail" not in str(reader.call_tool("query", sql="from export"))
     for later in ("later", comity.Asset("later", columns=["contact"])):
         with pytest.raises(ComityError, match=r"materializes it again.*Email"):
             run_copy_step("export", later)

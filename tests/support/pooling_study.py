@@ -94,7 +94,7 @@ def create_officer_options(
     return "--key", key, "--credential", issued["record"], "--coalition", "study"
 
 
-def get_latest_question(site: StudyMember, table: str) -> dict:
+def get_latest_query(site: StudyMember, table: str) -> dict:
     """Return the most recent pooled query on `table`, as listed by `comity offer` at `site`."""
     return next(question for question in site.comity("offer")["questions"] if question["table"] == table)
 

@@ -88,7 +88,7 @@ def _refuse_if_sealing_unready() -> Generator[None]:
         raise RequestRefusedError("sealing_unready", str(exc)) from exc
 
 
-def start_output(
+def record_start_and_issue_key(
     core: CoalitionCore, home: NodeDirectory, request: StartRequest, since: int | None
 ) -> StartResponse:
     """Record the start of work on an output, and return the output's encryption key too if it is sealed.

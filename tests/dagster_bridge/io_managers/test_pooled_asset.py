@@ -19,7 +19,7 @@ from pooling_study import (
     build_visits_table,
     create_officer_options,
     create_pooling_study,
-    get_latest_question,
+    get_latest_query,
     offer_table,
 )
 from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness
@@ -75,7 +75,7 @@ def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
         north.comity(
             "release",
             "approve",
-            get_latest_question(north, "visits")["answer_asset"],
+            get_latest_query(north, "visits")["answer_asset"],
             "--to",
             INSTITUTE,
             "--yes",

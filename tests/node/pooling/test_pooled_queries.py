@@ -24,7 +24,7 @@ from pooling_study import (
     build_visits_table,
     create_officer_options,
     create_pooling_study,
-    get_latest_question,
+    get_latest_query,
     get_roots_path,
     offer_table,
 )
@@ -209,7 +209,7 @@ def test_only_requesters_permitted_step_can_collect_site_response(members, poole
         pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH, other)).file is None
     )
     assert not north.bridge.check_release(
-        ReleaseRequest(get_latest_question(north, pooled[0])["answer"], SOUTH)
+        ReleaseRequest(get_latest_query(north, pooled[0])["answer"], SOUTH)
     ).allowed
     with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH))
@@ -322,7 +322,7 @@ def test_site_response_waits_for_officer_approval(members, table):
         False,
     )
 
-    answer = get_latest_question(north, table)
+    answer = get_latest_query(north, table)
     assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
     with pytest.raises(NodeError, match="has not been sent"):
         pool_client.get_aggregates(north.reader(), answer["answer"])
@@ -349,7 +349,7 @@ def test_decline_persists_after_new_offer_and_reason_stays_private(members):
         decline = (
             "release",
             "decline",
-            get_latest_question(north, "checked")["answer_asset"],
+            get_latest_query(north, "checked")["answer_asset"],
             "--yes",
             *create_officer_options(north),
         )

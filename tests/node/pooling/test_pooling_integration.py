@@ -18,7 +18,7 @@ from pooling_study import (
     build_visits_table,
     create_officer_options,
     create_pooling_study,
-    get_latest_question,
+    get_latest_query,
     get_roots_path,
     offer_table,
 )
@@ -81,7 +81,7 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
         north.comity(
             "release",
             "approve",
-            get_latest_question(north, "visits")["answer_asset"],
+            get_latest_query(north, "visits")["answer_asset"],
             "--to",
             INSTITUTE,
             "--yes",

@@ -18,7 +18,7 @@ from pooling_study import (
     build_visits_table,
     create_officer_options,
     create_pooling_study,
-    get_latest_question,
+    get_latest_query,
     get_roots_path,
     offer_table,
 )
@@ -43,7 +43,7 @@ def test_single_approval_and_proof_cover_table_one(tmp_path):
         )
         assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
 
-        asset, person = get_latest_question(north, "visits")["answer_asset"], create_officer_options(north)
+        asset, person = get_latest_query(north, "visits")["answer_asset"], create_officer_options(north)
         seen, bins = north.comity("release", "show", asset, *person)["parts"]
         assert [row[:2] for row in bins["rows"]] == [
             ["bins of days", group] for group in ("all", "female", "male")

@@ -168,7 +168,7 @@ def test_ordered_categorical_survives_restriction() -> None:
     kinds = pd.Categorical(["low", "high", "low", None], categories=["low", "mid", "high"], ordered=True)
     back = restrict_table(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
     assert list(back.cat.categories) == ["low", "high"]
-    assert back.cat.from_unsorted
+    assert back.cat.ordered
     assert back.tolist()[:3] == ["low", "high", "low"]
 
 
