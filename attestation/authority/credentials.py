@@ -199,7 +199,8 @@ def check_credential_scope(
 ) -> Finding | None:
     """Return a refusal if the credential doesn't allow the action, asset, environment, or purpose, or else `None`.
 
-    Only the subject's own credential is checked, because no link in the chain grants more than its parent.
+    `chain` contains the credential being used, followed by the credentials that it was delegated from. Only the first
+    is checked, because a delegated credential never grants more than its parent.
     """
     credential = chain.subject_credential
     if action not in credential.actions:

@@ -167,7 +167,7 @@ _NO_APPLICABLE_ACTION = "unable to find an applicable action"
 
 
 def translate_type_errors(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
-    """Convert Cedar's type-check errors for a rule into problems with positions, omitting duplicates."""
+    """Yield a `LocatedProblem` (token, code, message, hint) for each distinct Cedar type-check error in a rule."""
     seen: set[tuple[int, str]] = set()
     for message in sorted(messages, key=lambda message: _NO_APPLICABLE_ACTION in message):
         if _NO_APPLICABLE_ACTION in message and seen:

@@ -324,16 +324,17 @@ def iter_copy_decisions(
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """Yield the valid decisions in which people approved or declined giving `member` a copy of a version.
 
-    Each decision is paired with the signer's authority classes that count for this copy. None count if the signer isn't
-    a person in the writer's organization, or if the signer requested the step that wrote the version.
+    Each item is a pair of a decision and the authority classes (roles) in which its signer may decide on this copy. The
+    tuple of classes is empty if the signer isn't a person in the writer's organization, or if the signer requested the
+    step that wrote the version.
 
-    A decision is invalid if it, or any credential in its signer's chain, is revoked or suspended at time `t`. In
-    addition:
+    A decision is skipped if any of the following is true:
 
-    - An approval must match the version's content digest and be within its validity period.
-    - After the node is restored from a backup, it temporarily distrusts some credentials. Approvals under them are
-      ignored.
-    - A decline never expires. If `member` is `EVERYBODY` (all members), a decline for any single member counts.
+    - The decision, or any credential in its signer's chain, is revoked or suspended at time `t`.
+    - It is an approval that doesn't match the version's content digest, or is outside its validity period.
+    - It is an approval under a credential that the node temporarily distrusts after being restored from a backup.
+
+    A decline never expires. If `member` is `EVERYBODY` (all members), a decline for any single member is included.
     """
     for observation in filter_by_body_type(Observation, record_set.list_by_subject(materialization.id)):
         to = observation.body.parameters.get(MEMBER)

@@ -39,8 +39,8 @@ from comity.protocol.errors import ConfigError
 def require_coalitions_available(core: CoalitionCore, target: object) -> None:
     """Refuse a request with the code `governance_missing` if it depends on a coalition that is unavailable.
 
-    A request depends on a coalition if the coalition governs the request's assets, or may have the record that the
-    request refers to. Two kinds of request are allowed anyway:
+    A request depends on the coalitions that govern its assets. If the request refers to a record, it also depends on
+    any coalition that may have that record. Two kinds of request are allowed anyway:
 
     - A request to read an asset in audit mode, made without an intent.
     - A request to check whether a partner may receive a version, if this node has the version's record.

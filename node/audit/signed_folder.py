@@ -55,9 +55,9 @@ class FolderStatement(msgspec.Struct, kw_only=True):
 
     Audit reports use format 7, and usage reports use format 1. The older audit report formats differ as follows:
 
-    - Format 6 has earlier wording.
+    - Format 6 takes the report's text from older phrase and template files, such as `phrases_6.toml`.
     - Format 5 has no `classes_left` column.
-    - Format 4 has sentences that are not verified.
+    - Format 4 has no fixed wording, so a verifier can't reproduce the report's sentences and doesn't check them.
     - Format 3 has no reviewers.
     - Format 2 has no log.
     - Format 1 is handled by `comity.node.audit.legacy.rows_v1`.

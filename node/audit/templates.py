@@ -40,7 +40,8 @@ class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         leaves_out: the parts of the source that none of the requirements summarizes.
-        applies: the limits of the source's own scope.
+        applies: a note on when or to what the source document applies, such as the date on which a law takes effect or
+            the systems that it excludes.
     """
 
     title: str

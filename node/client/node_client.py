@@ -426,7 +426,12 @@ class NodeClient:
         return self._get("/v1/kept-results", list[RetainedVersions])
 
     def list_out_of_date_versions(self, place: Literal["exchange", "store"]) -> list[OutOfDateVersion]:
-        """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
+        """List your organization's asset versions that are out of date because a person withdrew consent.
+
+        Args:
+            place: the storage from which you will delete the versions. With `"exchange"`, the list includes only
+                versions that still have a copy to delete there.
+        """
         from comity.node.client.governance_schemas import OutOfDateVersion
 
         versions: list[OutOfDateVersion] = []

@@ -237,7 +237,11 @@ class DeclinedApproval(StatementAuthor):
 
 
 class IntentInput(TypedDict):
-    """An input of an intent. If this node does not have the input's record, only `held` is present."""
+    """An input of an intent.
+
+    `held` indicates whether this node has the input's materialization record. If it is false, the other keys are
+    absent.
+    """
 
     held: bool
     """Whether this node has the input's materialization record."""

@@ -290,8 +290,8 @@ def collect_head_records(
 
     - If the latest version was rolled back, the version that takes its place is added.
     - If the request is for a preview, the latest versions of both the preview and production are included.
-    - If each version needs an approval before release (`each_version`), older versions are added. For each member, they
-      go back to the last version that the member received.
+    - If each version needs an approval before release (`each_version`), the last version that each member received is
+      added, along with all later versions.
     """
     names = {asset} if realm in ISOLATED_ENVIRONMENTS else {asset, build_head_name(asset, realm)}
     version_ids: set[bytes] = set()

@@ -203,11 +203,14 @@ def _to_node_entry(certificate: SignedRecord) -> NodeEntry:
 
 
 def update_coalition_files(home: NodeDirectory, governance: GovernanceRecords) -> bool:
-    """Update a node directory's coalition file, roots, and card, and return whether anything changed.
+    """Update a node directory's coalition file, roots, and card with the newer epochs and keys in `governance`.
+
+    Returns:
+        Whether anything changed.
 
     Raises:
-        `ConfigError`: if the coalition file or the card can't be read or written, or if the file has a different chain
-            of epochs.
+        `ConfigError`: if the coalition file or the card can't be read or written, or if an epoch in the coalition file
+            differs from the epoch with the same number in `governance`.
     """
     file = read_coalition_file(home.coalition)
     updated_file = merge_governance_records(file, governance)

@@ -378,10 +378,10 @@ def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
-    """Return the doctor's default finding, which says that nothing is due for renewal.
+    """Return the placeholder finding that `comity doctor` shows when nothing is due for renewal.
 
-    The finding covers offers, waivers, agreements, and code reviews. This function doesn't look for expiring items
-    itself. If the node's health status reports one, the doctor shows that report instead of this default finding.
+    Expiring offers, waivers, agreements, and code reviews are detected by the node's health status, not here. If the
+    health status reports one, `comity doctor` shows that report instead of this placeholder.
     """
     return [
         build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")

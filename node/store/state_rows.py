@@ -48,11 +48,11 @@ class VerifiedProgressRow(TableRow, frozen=True):
 
 
 class RecordLossRow(TableRow, frozen=True):
-    """A marker that the store may have lost records that this node wrote at or after the time `since`.
+    """The time, `since`, from which this node's own records may be missing from its store.
 
     A store has a random ID, which changes after a crash of the machine or when the file is copied. `incarnation` is
-    that ID at the time the row was written, and the row is ignored once the ID changes. See
-    `node/core/lost_records.py`.
+    that ID at the time the row was written. A new ID means that more records may have been lost, so the node ignores
+    the old row and computes `since` again. See `node/core/lost_records.py`.
     """
 
     table = "losses"

@@ -216,10 +216,12 @@ class AssetRule(CanonicalStruct, frozen=True):
     Attributes:
         columns: the asset's known columns. If a step declares no columns, the node declares these in the intent.
         rows_by: the column that partitions the asset's rows.
-        unbound: whether everyone may read a version whose content wasn't hashed. By default, only its writer may.
-        bound: whether nobody may read a version whose content wasn't hashed, not even its writer.
+        unbound: if true, everyone may read a version whose content wasn't hashed.
+        bound: if true, nobody may read such a version, not even its writer. This overrides `unbound`. If both flags are
+            false (the default), only the writer may read the version.
         column_classes: classes for columns that the asset may or may not have. Unlike `columns`, this isn't a full list
-            of the asset's columns. A name that starts with `*` matches all names that end with the same words.
+            of the asset's columns. A leading `*` is a wildcard for whole words: `*email` matches any column name whose
+            last word is `email`.
         export: the columns that may be exported.
     """
 

@@ -74,10 +74,14 @@ class BatchMasker:
 
     The `withheld` property reports the rows that have been removed from all batches so far.
 
+    If the permit sets a minimum group size, the masker also prepares each batch for counting the groups:
+
+    - It replaces the values in the grouping columns, even in those that are dropped later, because rows are grouped by
+      their replaced values.
+    - It adds temporary ID columns for counting people. `add_person_id_columns` computes them from the original values.
+
     Args:
-        groups: the permit's minimum group size obligations. Groups are formed from replaced values, so replacements are
-            applied to the grouping columns even if those columns are dropped later. To count people, each batch also
-            gets temporary ID columns, which `add_person_id_columns` computes from the original values.
+        groups: the permit's minimum group size obligations.
     """
 
     def __init__(

@@ -61,13 +61,18 @@ class IsolationCheck:
     def is_safe(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
         """Check that no weighted sum of the aggregates depends on fewer people than the minimum group size.
 
-        The check bounds the eigenvalues of P, the matrix that projects onto the span of the aggregates. Rows are
-        handled in sets called atoms, within which all rows contribute to the same aggregates.
+        Each aggregate is a 0/1 vector with one coordinate per table row. P is the matrix that projects onto the span of
+        these vectors, which is the set of all their weighted sums. A weighted sum depends only on certain people if P's
+        submatrix for their rows has the eigenvalue 1, so the check computes upper bounds on those eigenvalues.
+
+        An atom is a set of table rows that all contribute to the same aggregates. The rows of an atom are
+        interchangeable, so one row represents the whole atom in P.
 
         Args:
-            merged: a label for each atom. Atoms that no aggregate in the span separates have the same label.
-            diagonal: for each atom, P's diagonal entry for one of the atom's rows.
-            projection: a function that takes atoms and returns the submatrix of P for one row of each.
+            merged: a label for each atom. Two atoms have the same label if no aggregate in the span includes one
+                without the other.
+            diagonal: for each atom, P's diagonal entry for the row that represents the atom.
+            projection: a function that takes atoms and returns P's submatrix for the rows that represent them.
         """
         if self._compute_trace_bound(self._pairs, diagonal) < EIGENVALUE_MAX:
             return True

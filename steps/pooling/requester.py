@@ -337,8 +337,9 @@ def run_pooled_query(
 ) -> PoolResult:
     """Send a query to the sites, collect their responses, and return the pooled result.
 
-    `on_state_change` is called whenever a site's state changes. The query is retried if it conflicts with another
-    process that is pooling it. Raises the same errors as `pool`.
+    `on_state_change` is called whenever a site's state changes. Only one process at a time can record the next version
+    of the result, so the query is retried if it conflicts with another process that is running the same query. Raises
+    the same errors as `pool`.
     """
     permit_requests.validate_wait_max(options.wait_max_s)
     for _ in range(CONFLICT_RETRIES_MAX):

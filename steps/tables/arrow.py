@@ -299,12 +299,12 @@ def parse_table(
 
 @redact_errors
 def parse_written_table(data: bytes, file_format: FileFormat) -> Table:
-    """Parse a file that a step wrote directly into an Arrow table, without converting any values.
+    """Parse the bytes of a file into an Arrow table, without converting any values.
 
-    CSV cells are returned as strings.
+    This is for files that a step wrote directly. CSV cells are returned as strings.
 
     Raises:
-        `UnwritableError`: if the bytes are not a valid table in that format, or two columns have the same name.
+        `UnwritableError`: if `data` is not a valid table in `file_format`, or two columns have the same name.
     """
     with translate_parse_errors(file_format):
         if file_format == "csv":

@@ -218,8 +218,9 @@ def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> 
     """Extract a phone number from text that could also be arithmetic, such as a `+` followed by an amount.
 
     Args:
-        operand: for text of the form `word + 123`, with a space on each side of the `+`, the last character of the
-            word.
+        operand: the last character of the left operand if the text could be a sum, such as `5` in `25 + 123`, or else
+            `""`. The `+` must have a space on each side. One character is enough, because the function only checks
+            whether there is an operand and whether it ends in a digit.
 
     Returns:
         The digits of a valid phone number, or `""` if the text looks like arithmetic.

@@ -39,7 +39,12 @@ from comity.protocol.serialization.identifiers import sha256
 
 @dataclass(frozen=True, slots=True)
 class CoalitionDraft:
-    """A step's drafted intent for one coalition, with the part of the request that it was built from."""
+    """A step's drafted intent for one coalition.
+
+    Attributes:
+        request: the part of the step's `StepRequest` that this coalition sees. The node drafts the intent from it.
+        chosen: the drafted intent and its execution mode.
+    """
 
     core: CoalitionCore
     request: StepRequest

@@ -199,7 +199,10 @@ class _CrossingPlanner:
     def _list_cross_coalition_batches(
         self, core: CoalitionCore, asset: str, output: str
     ) -> list[_VersionBatch]:
-        """Return the versions of an input that a coalition has no record of, in batches of equivalent versions."""
+        """Return the versions of the input `asset` whose records the coalition `core` lacks, grouped into batches.
+
+        The versions in a batch have the same `state`, column classes, taint status, and `vouched` value.
+        """
         if _is_governed_partner_asset(core, asset):
             return []
         versions = [

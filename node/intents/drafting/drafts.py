@@ -380,7 +380,7 @@ def _must_hide_other_coalitions(core: CoalitionCore) -> bool:
 
 
 def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunReference:
-    """Build the reference to a step's run that its intent contains.
+    """Build the `RunReference` for an intent, which identifies the orchestrator, run, step, and job.
 
     Raises:
         `RequestRefusedError`: if the request claims to continue another run, but its run ID was not derived from that
