@@ -42,7 +42,7 @@ def partitions(world, name, asset, count, crossings=()):
     first = writer.record_materialization(obtain_permit(world, intent), last=items[-1].partition)
     said = {"outcome": "promoted", "realm": "production", "governance": first.header.governance}
     bodies = (replace(decode_body(first), salt=NO_SALT, partition=each.partition) for each in items[1:])
-    others = [writer.node.write("actuation", each, first.header.at, **said) for each in bodies]
+    others = [writer.node.create_record("actuation", each, first.header.at, **said) for each in bodies]
     writer.holdings.admit(others)
     return [first, *others]
 

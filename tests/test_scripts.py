@@ -177,7 +177,7 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
 
 
 def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
-    told = bare.uv_variables(
+    told = bare.build_uv_variables(
         {
             "index-url": "https://index.example/simple",
             "extra-index-url": "https://a.example/simple\nhttps://b.example/simple",
@@ -197,13 +197,13 @@ def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
 def test_existing_uv_variables_are_not_overridden(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UV_INDEX_URL", "https://mine.example/simple")
     monkeypatch.setenv("SSL_CERT_FILE", "/mine.pem")
-    assert bare.uv_variables({"index-url": "https://index.example/simple", "cert": "/c.pem"}) == {}
+    assert bare.build_uv_variables({"index-url": "https://index.example/simple", "cert": "/c.pem"}) == {}
 
 
 def test_uv_config_file_is_not_overridden(bare: ModuleType, tmp_path: Path) -> None:
     (tmp_path / "uv").mkdir()
     (tmp_path / "uv/uv.toml").touch()
-    assert bare.uv_variables({"index-url": "https://index.example/simple"}) == {}
+    assert bare.build_uv_variables({"index-url": "https://index.example/simple"}) == {}
 
 
 @pytest.mark.slow
@@ -211,7 +211,7 @@ def test_pip_environment_variables_override_config_files(
     bare: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", "https://variable.example/simple")
-    assert bare.pip_settings()["index-url"] == "https://variable.example/simple"
+    assert bare.read_pip_settings()["index-url"] == "https://variable.example/simple"
 
 
 def test_pins_cover_every_requirement_and_contain_no_index_url():

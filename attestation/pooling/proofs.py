@@ -75,7 +75,7 @@ class _ProofRecords:
         record = try_decode_record(self._by_id.get(record_id or b""), body_type)
         if record is None:
             raise VerificationError(
-                "pooling_wrong", f"the proof is missing a required {body_type.__name__.lower()} record"
+                "pooling_wrong", f"the proof is missing a required {KIND_BY_BODY_TYPE[body_type]} record"
             )
         return record
 

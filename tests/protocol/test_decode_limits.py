@@ -102,5 +102,5 @@ def test_malicious_input_is_rejected_with_bounded_memory(data: bytes) -> None:
 def test_invalid_struct_with_large_unknown_field_is_rejected() -> None:
     """An unknown field of a short record is counted like everything else."""
     ask = {"unknown": [[{}] * 900] * 5, "v": 1}
-    with pytest.raises(DecodeError, match="not a Ask"):
+    with pytest.raises(DecodeError, match="not a VoteRequest"):
         decode(encode(ask), VoteRequest, MIB)

@@ -201,8 +201,8 @@ def test_row_filter_applies_to_agent_queries_immediately(north, reader, pattern)
         'without_listed = { patient_id = "list" }\nwithout_flagged = ["gone"]',
         POLICY.replace("*/patients", pattern),
     )
-    assert reader.rows('select ward from "out/all"') == list(zip("aabb"))
-    assert len(reader.rows("from patients")) == len(PEOPLE)
+    assert reader.query_rows('select ward from "out/all"') == list(zip("aabb"))
+    assert len(reader.query_rows("from patients")) == len(PEOPLE)
 
 
 @pytest.mark.quick

@@ -57,28 +57,28 @@ def test_valid_intent_executes_without_causes(asked: VoteScenario) -> None:
 @pytest.mark.parametrize(
     ("of", "alter", "code"),
     [
-        ("ask", lambda r: with_body_changes(r, intent=OTHER), "ask_not_the_requesters"),
-        ("ask", lambda r: with_header_changes(r, member=SOUTH), "ask_not_the_requesters"),
+        ("vote_request", lambda r: with_body_changes(r, intent=OTHER), "ask_not_the_requesters"),
+        ("vote_request", lambda r: with_header_changes(r, member=SOUTH), "ask_not_the_requesters"),
         (
-            "ask",
+            "vote_request",
             lambda r: with_body_changes(r, epochs=(ScopeEpoch(OTHER, r.body.epochs[0].epoch),)),
             "scope_wrong",
         ),
         (
-            "ask",
+            "vote_request",
             lambda r: with_body_changes(r, epochs=(ScopeEpoch(r.body.epochs[0].scope, OTHER),)),
             "scope_wrong",
         ),
-        ("ask", lambda r: with_body_changes(r, epochs=r.body.epochs * 2), "scope_wrong"),
-        ("ask", lambda r: with_header_changes(r, coalition=OTHER), "record_foreign"),
+        ("vote_request", lambda r: with_body_changes(r, epochs=r.body.epochs * 2), "scope_wrong"),
+        ("vote_request", lambda r: with_header_changes(r, coalition=OTHER), "record_foreign"),
         ("intent", lambda r: with_header_changes(r, coalition=OTHER), "record_foreign"),
-        ("ask", lambda r: replace(r, role="subject"), "record_foreign"),
+        ("vote_request", lambda r: replace(r, role="subject"), "record_foreign"),
         ("intent", lambda r: replace(r, role="organization"), "record_foreign"),
-        ("ask", lambda r: with_header_changes(r, member="gone.example"), "not_a_member"),
+        ("vote_request", lambda r: with_header_changes(r, member="gone.example"), "not_a_member"),
         ("intent", lambda r: with_header_changes(r, member="gone.example"), "not_a_member"),
-        ("ask", lambda r: replace(r, root_key=OTHER), "node_key_not_in_force"),
+        ("vote_request", lambda r: replace(r, root_key=OTHER), "node_key_not_in_force"),
         ("intent", lambda r: replace(r, root_key=OTHER), "node_key_not_in_force"),
-        ("ask", lambda r: replace(r, valid_until=START), "node_key_not_in_force"),
+        ("vote_request", lambda r: replace(r, valid_until=START), "node_key_not_in_force"),
         ("intent", lambda r: replace(r, valid_until=START), "node_key_not_in_force"),
         ("intent", lambda r: replace(r, valid_from=START + 1), "node_key_not_in_force"),
         ("intent", lambda r: replace(r, valid_from=START, valid_until=START + 1), None),
@@ -88,7 +88,7 @@ def test_valid_intent_executes_without_causes(asked: VoteScenario) -> None:
         ("intent", lambda r: with_header_changes(r, at=START - VOTE_REQUEST_AGE_S_MAX - 1), "intent_expired"),
         ("intent", lambda r: with_header_changes(r, at=START + VOTE_REQUEST_AHEAD_S), None),
         ("intent", lambda r: with_header_changes(r, at=START + VOTE_REQUEST_AHEAD_S + 1), "intent_early"),
-        ("ask", lambda r: with_header_changes(r, realm="preview/x"), "realm_mixed"),
+        ("vote_request", lambda r: with_header_changes(r, realm="preview/x"), "realm_mixed"),
     ],
 )
 def test_intent_and_vote_request_must_match_each_other_epoch_and_time(
@@ -97,7 +97,7 @@ def test_intent_and_vote_request_must_match_each_other_epoch_and_time(
     alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]],
     code: str | None,
 ) -> None:
-    altered: dict[str, Any] = {of: alter(getattr(asked, of))}
+    altered: dict[str, Any] = {of: alter(getattr(asked.build_context(), of))}
     found = asked.evaluate(**altered).classes[0].outcome
     if code is None:
         assert found.mode is OutcomeKind.EXECUTE
@@ -234,7 +234,7 @@ class Inputs:
         inputs = tuple(self.ids[n] for n in numbers)
         asked = VoteScenario("plain/out", world=self.world, inputs=inputs, groups=groups)
         case = asked.build_context()
-        return asked.evaluate_trace(relied={**case.dependency_records, **self.records})
+        return asked.evaluate_trace(dependency_records={**case.dependency_records, **self.records})
 
 
 def codes_of(working: GroupTrace) -> set[str]:
@@ -350,8 +350,12 @@ def test_rule_error_in_superseding_owner_policy_faults_evaluation() -> None:
     new = inputs.institute.owner_policy(2, rules=rules)
     asked.relied.append(old)
     relied = {**asked.build_context().dependency_records, **inputs.records}
-    assert not isinstance(evaluate_vote_request(asked.build_context(relied=relied)), EvaluationFault)
-    assert isinstance(evaluate_vote_request(asked.build_context([new], relied=relied)), EvaluationFault)
+    assert not isinstance(
+        evaluate_vote_request(asked.build_context(dependency_records=relied)), EvaluationFault
+    )
+    assert isinstance(
+        evaluate_vote_request(asked.build_context([new], dependency_records=relied)), EvaluationFault
+    )
 
 
 def test_measurement_evidence_is_not_fresh() -> None:

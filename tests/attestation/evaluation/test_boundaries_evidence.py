@@ -325,5 +325,5 @@ def test_observation_counts_only_while_it_and_its_key_are_valid(
     record = asked.verify_record(asked.world[NORTH].observe(asked.intent.id, "passed"))
     relied = {**asked.build_context().dependency_records, record.id: alter(record)}
     assert (
-        "observation" in {support[0] for support in asked.evaluate_trace(relied=relied).supports}
+        "observation" in {support[0] for support in asked.evaluate_trace(dependency_records=relied).supports}
     ) == counts

@@ -105,18 +105,18 @@ def story() -> Story:
 )
 def test_agent_written_code_requires_review_by_another_person(story, said, mode):
     for who, claim in said:
-        story.print_message(who, claim)
+        story.say(who, claim)
     assert story.mode() == mode
 
 
 @pytest.mark.slow
 def test_review_covers_all_runs_of_its_code_and_assets_until_expiry(story):
-    story.print_message(REVIEWER, REVIEWED, not_after=START)
-    story.print_message(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
+    story.say(REVIEWER, REVIEWED, not_after=START)
+    story.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
     assert story.mode() == "defer"
     both = story.writer.intent(groups=(story.group(), story.group("coded-too")), run="both")
     assert [each.outcome.mode for each in story.judged(both).judgements] == ["defer", "execute"]
-    story.print_message(REVIEWER, REVIEWED, not_after=START + 20)
+    story.say(REVIEWER, REVIEWED, not_after=START + 20)
     assert (story.mode(), story.mode(), story.judged().expires) == ("execute", "execute", START + 20)
     assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
 
@@ -126,36 +126,36 @@ def test_authors_and_reviewers_claimed_in_intent_are_ignored(story):
     named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
     code = CodeReference(SOURCE, authors=named, reviewers=named)
     assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
-    story.print_message(REVIEWER, REVIEWED)
+    story.say(REVIEWER, REVIEWED)
     assert story.mode(story.intent("named")) == "execute"
 
 
 @pytest.mark.slow
 def test_review_revocation_applies_even_if_requester_lacks_it(story):
-    review = story.print_message(REVIEWER, REVIEWED)
+    review = story.say(REVIEWER, REVIEWED)
     story.world.distribute_records(review)
     withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
     story.world.distribute_records(withdrawal, only=[BOARD])
     assert story.mode() == "defer"
     story.world.distribute_records(withdrawal)
-    story.print_message(REVIEWER, REVIEWED, not_after=START + 60)
+    story.say(REVIEWER, REVIEWED, not_after=START + 60)
     assert story.mode() == "execute"
 
 
 def test_reviewer_cannot_be_requester_or_listed_author(story):
-    story.print_message(REVIEWER, REVIEWED)
+    story.say(REVIEWER, REVIEWED)
     ticket = story.writer.ticket(REVIEWER, ["**"])
     intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
     assert [need.code for need in story.judged(intent, ticket).judgements[0].outcome.needs] == ["code_review"]
     named = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
-    story.print_message(story.partner(NORTH), REVIEWED, member=NORTH, authors=named)
+    story.say(story.partner(NORTH), REVIEWED, member=NORTH, authors=named)
     assert story.mode() == "execute"
-    story.print_message(CI, REVIEWED, authors=named)
+    story.say(CI, REVIEWED, authors=named)
     assert story.mode() == "defer"
 
 
 def test_authorship_statement_from_another_member_is_ignored(story):
-    story.print_message(story.partner(NORTH), AUTHORED, member=NORTH)
+    story.say(story.partner(NORTH), AUTHORED, member=NORTH)
     assert story.mode() == "defer"
 
 
@@ -164,9 +164,9 @@ def test_rule_can_require_code_review_by_every_data_owner(story):
     inputs = tuple(sorted(materialize_released_asset(story.world, name).id for name in (NORTH, SOUTH)))
     for name in (NORTH, SOUTH):
         copy_execution_records(story.world, name, INSTITUTE)
-    story.print_message(story.partner(NORTH), REVIEWED, member=NORTH)
+    story.say(story.partner(NORTH), REVIEWED, member=NORTH)
     assert story.mode(story.intent("shared", inputs)) == "defer"
-    story.print_message(story.partner(SOUTH), REVIEWED, member=SOUTH)
+    story.say(story.partner(SOUTH), REVIEWED, member=SOUTH)
     assert story.mode(story.intent("shared", inputs)) == "execute"
 
 
@@ -174,15 +174,15 @@ def test_policy_can_accept_review_statement_from_ci(story):
     story.world.distribute_records(
         story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH)
     )
-    story.print_message("agent/bot", REVIEWED)
+    story.say("agent/bot", REVIEWED)
     assert story.mode(story.intent("merged")) == "defer"
-    story.print_message(CI, REVIEWED)
+    story.say(CI, REVIEWED)
     assert story.mode(story.intent("merged")) == "execute"
 
 
 @pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
 def test_measured_code_must_match_reviewed_code_from_tier_1(story, measured, mode):
-    story.print_message(REVIEWER, REVIEWED)
+    story.say(REVIEWER, REVIEWED)
     intent = story.intent()
     evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
     assert story.mode(intent, evidence) == mode
