@@ -33,6 +33,7 @@ from comity.protocol.pooling.records import (
 from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_decode_record
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
 
 @dataclass(frozen=True, slots=True)

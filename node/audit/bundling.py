@@ -131,9 +131,11 @@ class ReportBundleBuilder:
     ) -> Iterator[tuple[bytes, StoredRecord | None]]:
         find, unprovable = self._store.find, self.unprovable
         if unprovable or skipped:
-            return cast("Any", iter_transitive_dependencies)(  # type: ignore[no-any-return]
-                targets, lambda i: None if i in unprovable or i in skipped else find(i)
-            )
+
+            def find_unless_excluded(record_id: bytes) -> StoredRecord | None:
+                return None if record_id in unprovable or record_id in skipped else find(record_id)
+
+            return cast("Any", iter_transitive_dependencies)(targets, find_unless_excluded)  # type: ignore[no-any-return]
         return cast("Any", iter_transitive_dependencies)(targets, find)  # type: ignore[no-any-return]
 
     def _filter_provable_targets(self, targets: Iterable[bytes]) -> list[bytes]:

@@ -123,9 +123,9 @@ def parse_shared_locations(
         `ConfigError`: if a location or a member name is invalid.
     """
     resolved = _resolve_env_vars(value)
-    member_locations: Mapping[Any, Any] = (
+    member_locations: Mapping[Any, Any] = (  # pyright: ignore[reportUnknownVariableType]
         resolved if isinstance(resolved, Mapping) else {ALL_PARTNERS: resolved} if resolved else {}
-    )  # pyright: ignore[reportUnknownVariableType]
+    )
     all_options: Any = _resolve_env_vars(options or {})
     locations: dict[str, Exchange] = {}
     for member, raw_location in member_locations.items():
