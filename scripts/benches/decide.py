@@ -225,7 +225,7 @@ def main() -> None:
                 n: measure_coalition(
                     n,
                     options.rounds,
-                    options.measure_throughput if n == THROUGHPUT_MEMBERS else 0,
+                    options.many if n == THROUGHPUT_MEMBERS else 0,
                     directory,
                     print_progress,
                 )
