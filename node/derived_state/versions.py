@@ -18,6 +18,7 @@ from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.protocol.bodies.execution import (
     Intent,
@@ -102,6 +103,12 @@ def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> Ru
     """
     started = core.record_set.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
+
+
+def is_adopted(core: CoalitionCore, version: MaterializationRecord) -> bool:
+    """Check whether `comity adopt` recorded a version, in which case Comity didn't observe a write."""
+    run = get_producing_run(core, version)
+    return (run.orchestrator, run.step) == ADOPTION
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
