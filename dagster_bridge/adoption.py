@@ -269,6 +269,7 @@ def _iter_candidates(
                     table.probe_partition, partial(_fetch_recorded_media_type, client, name)
                 )
             partitions = _list_partitions_to_adopt(node.partitions_def, key, instance)
+            is_view, skipped = bool(trace_view_sources(graph, key)[0]), 0
             for candidate in _iter_existing_versions(
                 name, display_name, partitions, measure_partition, is_materializable=not node.is_external
             ):
@@ -276,15 +277,13 @@ def _iter_candidates(
                     yield candidate
                     continue
                 is_opaque = candidate.content is UNBOUND and table is None and candidate.lake is None
-                is_view = bool(trace_view_sources(graph, key)[0])
-                if (
-                    not node.is_external
-                    and (is_opaque or is_view)
-                    and _has_unmatched_record(client, candidate)
-                ):
-                    yield SkippedAsset(asset=display_name, partitions=1, why=_KEEPS_LINEAGE)
+                is_protected = not node.is_external and (is_opaque or is_view)
+                if is_protected and _has_unmatched_record(client, candidate):
+                    skipped += 1
                 else:
                     yield replace(candidate, notes=notes, table=table)
+            if skipped:
+                yield SkippedAsset(asset=display_name, partitions=skipped, why=_KEEPS_LINEAGE)
 
 
 def _has_unmatched_record(client: NodeClient, version: _ExistingVersion) -> bool:

@@ -109,32 +109,42 @@ class EngineInput:
                 f"this step rematerializes its source {min(rematerialized).to_user_string()}"
             )
         full_graph = getattr(graph, "source_asset_graph", graph)
-        names = sorted(get_asset_id_from_graph(full_graph, view) for view in views)
+        get_id = partial(get_asset_id_from_graph, full_graph)
+        sources_by_view = {
+            get_id(view): sorted(map(get_id, full_graph.get(view).parent_keys)) for view in views
+        }
         for partition in partitions:
-            response = self._fetch_view_status(partition, names)
+            response = self._fetch_view_status(partition, sources_by_view)
             is_hashed = response.bound and (self.name, partition) in self.lifecycle.reads
             if is_hashed:
                 continue
             if response.changed_sources:
                 raise self._build_stale_view_error(
-                    f"its source {response.changed_sources[0]} has changed since the view was recorded, or"
-                    " may have been overwritten in audit mode"
+                    f"its source {response.changed_sources[0]} has changed since the view was recorded, has no"
+                    " record, or may have been overwritten in audit mode",
+                    " If the source has no record or has been in audit mode, materialize or adopt the source first.",
                 )
 
-    def _fetch_view_status(self, partition: str, views: list[str]) -> ReadResponse:
+    def _fetch_view_status(self, partition: str, sources_by_view: dict[str, list[str]]) -> ReadResponse:
         request = ReadRequest(
-            self.lifecycle.response.intent, self.name, UNBOUND.digest, 0, partition, views=views
+            self.lifecycle.response.intent,
+            self.name,
+            UNBOUND.digest,
+            0,
+            partition,
+            views=sorted(sources_by_view),
+            view_sources=sources_by_view,
         )
         try:
             return self.lifecycle.client.verify_input(request)
         except NodeError as exc:
             raise translate_node_error(ReadRefused, f"Cannot verify {self.name}", exc) from exc
 
-    def _build_stale_view_error(self, reason: str) -> ReadRefused:
+    def _build_stale_view_error(self, reason: str, advice: str = "") -> ReadRefused:
         text = (
             f"{self.name} is a view, and {reason}. This step's lineage would therefore refer to a version that"
             f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
-            " run."
+            f" run.{advice}"
         )
         return ReadRefused(text, [CodedReason("content_changed", message=text)], self.lifecycle.response)
 

@@ -553,6 +553,10 @@ class ReadRequest:
     """If `asset` is a view, its name and the names of the views it depends on. The response then includes
     `changed_sources`.
     """
+    view_sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The assets that each of the `views` reads directly. The node needs these for adopted views, whose records list no
+    inputs.
+    """
 
 
 @dataclass(frozen=True, slots=True)

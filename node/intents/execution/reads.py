@@ -5,7 +5,7 @@ If the digest doesn't match, the response explains why.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Literal
 
@@ -26,8 +26,9 @@ from comity.node.core.heads import find_latest_heads, list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.shares import get_transfer_media_type
-from comity.node.derived_state.versions import get_producing_run, was_in_audit_mode
+from comity.node.derived_state.versions import get_producing_run, is_adopted, was_in_audit_mode
 from comity.node.intents.execution.sidecars import build_sidecar, import_sidecar
+from comity.node.intents.execution.view_sources import iter_changed_view_sources
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import DecodeError
@@ -80,7 +81,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
             raise
         return ReadResponse(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
     responses = list(_verify_bytes(grant, request, digest, sidecar_version))
-    changed = sorted(set(_iter_changed_view_sources(core, request, versions))) if request.views else []
+    changed = sorted(set(iter_changed_view_sources(core, request, versions))) if request.views else []
     if refusal := next((response for response in responses if not response.admitted), None):
         return replace(refusal, changed_sources=changed)
     if not responses[0].bound and was_in_audit_mode(*versions[0]):
@@ -103,35 +104,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
 
 def _needs_new_adoption(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     """Check whether an adopted version has since been in audit mode. Adopting any other would discard its lineage."""
-    run = get_producing_run(core, version.body)
-    return (run.orchestrator, run.step) == ("comity", "adopt") and was_in_audit_mode(core, version)
-
-
-def _iter_changed_view_sources(
-    core: CoalitionCore,
-    request: ReadRequest,
-    versions: Sequence[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
-) -> Iterator[str]:
-    """Yield the assets that a database view reads and that may have changed since the view was recorded.
-
-    If the view reads other views, their inputs are checked recursively.
-    """
-    views, pending, seen = (
-        {resolve_asset_id(core, name) for name in request.views},
-        list(versions),
-        set[bytes](),
-    )
-    while pending:
-        coalition, view = pending.pop()
-        for source in coalition.record_set.get_all(set(view.body.inputs) - seen, MaterializationRecord):
-            seen.add(source.id)
-            asset, partition = source.body.asset, source.body.partition
-            if source.id not in find_latest_heads(
-                core.coalitions, asset, partition, view.header.realm
-            ).values() or was_in_audit_mode(coalition, source):
-                yield asset
-            elif asset in views:
-                pending.append((coalition, source))
+    return is_adopted(core, version.body) and was_in_audit_mode(core, version)
 
 
 def _resolve_expected_version(

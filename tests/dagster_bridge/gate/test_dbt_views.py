@@ -11,6 +11,7 @@ from comity.dagster_bridge.adoption import adopt
 from command_line import run_comity
 from dagster_runs import get_materialization_metadata, get_step_failure
 from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
+from dbt_processes import DBT, run_dbt
 from warehouse_clinic import materialize_governed, run_warehouse_clinic
 
 pytestmark = [
@@ -30,7 +31,7 @@ FILES = {
 }
 
 
-def adopt_everything(node, manifest):
+def adopt_models(node, manifest, select):
     file = node.home.parent / "adopted_views.py"
     file.write_text(
         "import pathlib, dbt_locations\n"
@@ -40,7 +41,7 @@ def adopt_everything(node, manifest):
         # Importing the definitions changes both of these, so have them restored.
         patch.setattr(sys, "path", list(sys.path))
         patch.setitem(sys.modules, file.stem, None)
-        return adopt({"home": str(node.home), "select": "*", "file": str(file), "purpose": "study"}, print)
+        return adopt({"home": str(node.home), "select": select, "file": str(file), "purpose": "study"}, print)
 
 
 def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch):
@@ -65,7 +66,7 @@ def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch)
         assert run("mart").success
         for action in ("start", "end"):
             run_comity("audit-mode", action, "own/base", "--home", node.home)
-        assert adopt_everything(node, manifest)["adopted"] == []
+        assert adopt_models(node, manifest, "*")["adopted"] == []
         assert "overwritten in audit mode" in get_step_failure(run("mart"), "study")[0]
         assert (
             "this step rematerializes its source own/base"
@@ -85,3 +86,23 @@ def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch)
         assert run("base").success
         defs = build_dbt_definitions(manifest)
         assert run("mart", unbound_reads="allow").success
+
+
+def test_adopted_view_is_readable_only_while_its_sources_are_recorded_and_unchanged(tmp_path, monkeypatch):
+    def run(*models):
+        select = [f"own/{model}" for model in models]
+        return materialize_governed(node, defs.assets, select=select, resources=defs.resources)
+
+    use_forked_dbt(monkeypatch)
+    defs = build_dbt_definitions(manifest := write_project(tmp_path, FILES))
+    with run_warehouse_clinic() as node:
+        run_dbt([DBT, "run", "--quiet"], tmp_path).check_returncode()
+        assert len(adopt_models(node, manifest, "own/near,own/far")["adopted"]) == 2
+        assert "own/base has changed" in get_step_failure(run("mart"), "study")[0]
+
+        assert len(adopt_models(node, manifest, "own/base")["adopted"]) == 1
+        assert run("mart").success
+
+        assert run("base").success
+        assert "own/base has changed" in get_step_failure(run("mart"), "study")[0]
+        assert run("near", "far", "mart").success
