@@ -347,10 +347,12 @@ async def get_lineage(
 
 
 @routes.get("/bundles/{name:path}", BodyContent(BUNDLE_TYPE))
-async def export_bundle(at: CoalitionContextParam, name: str, partition: str | None = None) -> Response:
-    """Export a bundle that anyone can verify offline."""
+async def export_bundle(
+    at: CoalitionContextParam, name: str, partition: str | None = None, *, workloads: bool = False
+) -> Response:
+    """Export a bundle that anyone can verify offline. `workloads=true` adds workload records as extra targets."""
     target = await fetch_lineage(at.service, name, partition)
-    data = await at.service.call(ancestry.build_record_bundle, at.core, target)
+    data = await at.service.call(lambda: ancestry.build_record_bundle(at.core, target, workloads=workloads))
     return Response(data, media_type=BUNDLE_TYPE)
 
 

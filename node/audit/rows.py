@@ -16,6 +16,8 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 OUTCOMES: Final = load_wording(NEWEST_FORMAT).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
 Strings = tuple[str, ...]
+PERMIT_USE_FORMAT: Final = 7
+"""The first format whose rows state that a request is an adoption, or that a permit has no recorded version."""
 RETURNED_COLUMNS_FORMAT: Final = 6
 """The first report format whose rows are based on the columns that a table actually had, and include `classes_left`."""
 
@@ -208,9 +210,14 @@ def _describe_request(row: ReportRow, wording: Wording, format_version: int) -> 
     partitions = "row.withheld_partitions" if is_seen else "row.permit_partitions"
     declined = "row.declined_by" if row.outcome == "declined" else "row.declined_earlier_by"
     has_columns = row.columns_withheld and format_version < RETURNED_COLUMNS_FORMAT
+    # Extracts are never recorded as versions.
+    lacks_version = row.outcome in ("execute", "restrict") and not (
+        row.versions or get_extract_source(row.asset)
+    )
     return [
         request,
         "" if row.answer else _describe_outcome(row, wording),
+        wording("permit.no_version") if lacks_version and format_version >= PERMIT_USE_FORMAT else "",
         format_people("row.approved_by", row.approved_by),
         format_people("row.authors", row.authors),
         format_people("row.reviewers", row.reviewers),

@@ -36,7 +36,7 @@ from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT, set_workload_fields
-from comity.node.audit.rows import RETURNED_COLUMNS_FORMAT, ReportRow, Strings
+from comity.node.audit.rows import PERMIT_USE_FORMAT, RETURNED_COLUMNS_FORMAT, ReportRow, Strings
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
@@ -281,6 +281,8 @@ class IntentRowBuilder:
             row.text = self.history.wording("row.offered")
         elif group.media_type in PADDED_CONTENT_DESCRIPTIONS:
             row.text = self.history.wording("row.pooled", query=row.code[:16])
+        elif intent.run.is_adoption and self.history.format_version >= PERMIT_USE_FORMAT:
+            row.text = self.history.wording("permit.adoption")
         self._add_votes(row, index, group, decision)
         return row
 

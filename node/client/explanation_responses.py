@@ -109,6 +109,8 @@ class ExplainedIntent(TypedDict):
 
     intent: IntentDetails
     """The intent."""
+    adoption: NotRequired[bool]
+    """Whether the intent comes from `comity adopt`, which records existing data instead of writing it."""
     decision: ExplainedDecision | None
     """The decision that was requested or that the version was created under, or otherwise the latest decision. Null if
     there is none.
@@ -187,6 +189,10 @@ class WhyResponse(TypedDict):
     """Whether the asset is in audit mode, in which policies are not enforced."""
     may_be_overwritten: NotRequired[bool]
     """Whether the asset has been in audit mode since its latest record, so that its data may differ from the record."""
+    audit_mode_sources: NotRequired[list[str]]
+    """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
+    them, its rows may differ from its record.
+    """
     intents: list[ExplainedIntent]
     """Up to 50 of the most recent intents, in step order for a run and newest first otherwise."""
     intents_more: int

@@ -553,9 +553,11 @@ class NodeClient:
         query = "?" + "&".join(part[1:] for part in queries if part)
         return self._request_json(f"/v1/lineage/{_quote_url_part(asset, safe='/')}{query}")
 
-    def export_bundle(self, target: str, partition: str | None = None) -> bytes:
-        """Export a bundle that anyone can verify offline, as bytes."""
+    def export_bundle(self, target: str, partition: str | None = None, *, workloads: bool = False) -> bytes:
+        """Export a bundle that anyone can verify offline. `workloads` adds workload records as extra targets."""
         path = f"/v1/bundles/{_quote_url_part(target, safe='/')}{_format_partition_query(partition)}"
+        if workloads:
+            path += f"{'?' if partition is None else '&'}workloads=true"
         return self._request_bytes("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
 
     def get_explanation(self, name: str, column: str = "") -> WhyResponse:

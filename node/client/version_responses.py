@@ -12,7 +12,7 @@ As in `node/client/responses.py`, each field's docstring is published in the Ope
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias, TypedDict, final
+from typing import Literal, NotRequired, TypeAlias, TypedDict, final
 
 from comity.node.client.responses import ReasonEntry, Restriction
 from comity.node.client.step_schemas import ParameterValue, StepOutcome
@@ -41,7 +41,7 @@ class VersionGovernance(TypedDict):
     data_classes: list[str]
     """The data classes of the version."""
     restrictions: list[Restriction]
-    """The obligations that applied when the version and its inputs were created."""
+    """The obligations of the version's permit, and those that it inherits. Upstream masks aren't inherited."""
 
 
 class LaterProblem(TypedDict):
@@ -270,6 +270,12 @@ class Lineage(TypedDict):
     """The IDs of materialization records that this node does not have."""
     complete: bool
     """Whether `actuations` includes every version that the target was derived from."""
+    may_be_overwritten: NotRequired[bool]
+    """Whether the asset has been in audit mode since this record, so that its data may differ from the record."""
+    audit_mode_sources: NotRequired[list[str]]
+    """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
+    them, its rows may differ from its record.
+    """
 
 
 class PartitionVersion(TypedDict):

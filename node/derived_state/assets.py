@@ -7,9 +7,6 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
-ADOPTION = ("comity", "adopt")
-"""The orchestrator and step names of an intent that adopts existing data, giving it a lineage."""
-
 
 def resolve_asset_id(core: CoalitionCore, name: str) -> str:
     """Return the full ID of an asset from its name.

@@ -11,7 +11,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.client.responses import VoteCause
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.messages.catalog import find_catalog_entry
+from comity.node.messages.catalog import find_catalog_entry, is_builtin_restriction
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.messages.escaping import escape_inline
 from comity.protocol.bodies.outcome import Cause, OutcomeKind
@@ -45,6 +45,8 @@ def select_causes_to_display(
     is_empty = any(cause.code == "extent_empty" for _, cause in ranked)
 
     def is_relevant_cause(outcome_kind: OutcomeKind, cause: Cause) -> bool:
+        if outcome == "refuse" and is_builtin_restriction(cause.code, cause.rule):
+            return is_empty
         return (
             outcome_kind is OutcomeKind.EXECUTE
             or outcome_kind.rank <= mildest.rank

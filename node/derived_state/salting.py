@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
 from comity.attestation.policy.releases import is_class_within, requires_per_version_approval
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.sealing import (
     iter_permitted_inputs,
     select_permitted_groups,
@@ -87,7 +86,7 @@ def _iter_permitted_outputs(
     if all(core.record_set.edition < Edition.FIFTH for core in deciding_cores):
         return
     for core, intent, permit in step:
-        if (intent.body.run.orchestrator, intent.body.run.step) != ADOPTION:
+        if not intent.body.run.is_adoption:
             yield from ((core, output) for output in select_permitted_groups(intent.body, permit.body, asset))
 
 

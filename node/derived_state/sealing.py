@@ -14,7 +14,6 @@ from comity.node.client.key_transport import Recipient
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots
-from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
@@ -98,7 +97,7 @@ def list_outputs_to_seal(
 
     Adoptions are excluded because they write nothing, and extracts because they are not asset versions.
     """
-    if (intent.run.orchestrator, intent.run.step) == ADOPTION:
+    if intent.run.is_adoption:
         return []
     classes = select_permitted_groups(intent, permit, asset)
     return [

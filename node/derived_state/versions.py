@@ -18,7 +18,6 @@ from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.protocol.bodies.execution import (
     Intent,
@@ -107,8 +106,7 @@ def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> Ru
 
 def is_adopted(core: CoalitionCore, version: MaterializationRecord) -> bool:
     """Check whether `comity adopt` recorded a version, in which case Comity didn't observe a write."""
-    run = get_producing_run(core, version)
-    return (run.orchestrator, run.step) == ADOPTION
+    return get_producing_run(core, version).is_adoption
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:

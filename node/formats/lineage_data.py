@@ -18,7 +18,6 @@ from comity.attestation.evaluation.claims import (
     get_unpermitted_outcome_kind,
 )
 from comity.node.client.json_values import to_json_value
-from comity.node.derived_state.assets import ADOPTION
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.engine_media_types import EnforcementDetails, summarize_enforcement
 from comity.protocol.bodies.execution import Content, Intent, MaterializationRecord, Permit, Refusal
@@ -165,8 +164,7 @@ class ExportedVersion:
     @property
     def is_adopted(self) -> bool:
         """Whether the version records existing data that was adopted instead of being produced by a step."""
-        run = self.permitted.intent.run
-        return (run.orchestrator, run.step) == ADOPTION
+        return self.permitted.intent.run.is_adoption
 
 
 def format_version_name(version: MaterializationRecord) -> str:

@@ -104,3 +104,9 @@ def suggest_similar_codes(code: str) -> tuple[str, ...]:
     containing = [known for known in load_catalog() if code and code in known]
     close = difflib.get_close_matches(code, list(load_catalog()), n=SUGGESTIONS_MAX)
     return tuple(dict.fromkeys([*close, *containing]))[:SUGGESTIONS_MAX]
+
+
+def is_builtin_restriction(code: str, rule: str) -> bool:
+    """Check whether a cause is a restriction that doesn't come from a rule, such as an export's allowlist."""
+    entry = None if rule else find_catalog_entry(code, "cause")
+    return entry is not None and entry.effect == "restricts"

@@ -61,14 +61,15 @@ def convert_cause_to_reason(cause: Cause, rule_messages: Mapping[str, str] = _NO
 
 
 def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
-    """Describe the classes of the columns that a cause refers to, and the upstream assets that they came from.
+    """Describe the classes of the columns that a cause refers to, and the assets in which they were assigned.
 
-    For example, the result could be "class personal, inherited from patients".
+    For example, the result could be "class personal, assigned in patients". A class isn't always inherited, because a
+    column pattern or a definition can assign it in the output itself.
     """
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
     phrase = f"class {', '.join(map(escape_inline, classes))}"
     origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)
-    return f"{phrase}, inherited from {origins or 'its inputs'}"
+    return f"{phrase}, assigned in {origins}" if origins else phrase
 
 
 def require_valid_code(label: str, text: str) -> None:

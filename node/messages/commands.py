@@ -42,6 +42,15 @@ _COMMAND: Final = re.compile(r"(?<![^\s`(])comity ([a-z-]+)( [a-z-]+)?(?![\w/])"
 _COMMAND_END: Final = re.compile(r"[`\n]| comity ")
 
 
+def _match_command_name(match: re.Match[str], commands: Collection[str]) -> str:
+    return next((name for name in (match[1] + (match[2] or ""), match[1]) if name in commands), "")
+
+
+def find_command(text: str, commands: Collection[str]) -> str:
+    """Return the first of `commands` that `text` suggests, or an empty string if there is none."""
+    return next(filter(None, (_match_command_name(match, commands) for match in _COMMAND.finditer(text))), "")
+
+
 def add_coalition_option(text: str, label: str) -> str:
     """Add `--coalition LABEL` to each command in `text` that needs it."""
     return add_option_to_commands(text, COMMANDS_NEEDING_COALITION, "--coalition", lambda: label)
@@ -56,9 +65,7 @@ def add_option_to_commands(
     """
 
     def insert_option(match: re.Match[str]) -> str:
-        name = next(
-            (candidate for candidate in (match[1] + (match[2] or ""), match[1]) if candidate in commands), ""
-        )
+        name = _match_command_name(match, commands)
         rest = _COMMAND_END.split(text[match.end() :], maxsplit=1)[0]
         if not name or f" {option} " in rest or not (argument := value()):
             return match[0]

@@ -26,7 +26,7 @@ def describe_workload(workload: Workload, writer: str) -> VersionWorkload:
         "image": workload.image,
         "reported_by": writer,
         "message": (
-            f"According to the writer's node ({writer}), the write was committed by the workload {name}"
+            f"According to the writer's node ({writer}), the version was committed by the workload {name}"
             f" (subject {subject}, issuer {issuer}{pod_detail}){image_detail}"
         ),
     }

@@ -25,9 +25,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
-from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
 from comity.node.derived_state.version_taints import list_version_taints
+from comity.node.derived_state.versions import list_assets_needing_hash, was_in_audit_mode
 from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.messages.workloads import describe_workload
@@ -72,6 +72,8 @@ READ_BATCH_SIZE: Final = 256
 """The number of records to read before yielding to other work. They take about a tenth of a second on the worker
 thread.
 """
+VIEW_SOURCES_MAX: Final = 256
+"""The number of upstream versions to check for audit mode, which keeps the call on the worker thread short."""
 FOREIGN_LINEAGE_CLAIM: Final = "foreign_lineage"
 """The claim of an observation that links a version to one with the same content in a previous coalition."""
 
@@ -158,7 +160,32 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
         "left_out": page.left_out,
         "missing": sorted(missing),
         "complete": not missing and len(page.rows) == len(versions),
+        "may_be_overwritten": was_in_audit_mode(core, first),
+        "audit_mode_sources": list_audit_mode_sources(core, first),
     }
+
+
+def list_audit_mode_sources(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
+    """List the upstream assets that audit mode may have overwritten, if `version` could be a database view of them.
+
+    Most records don't distinguish a view from a table, so only files are ruled out.
+    """
+
+    def iter_possible_sources() -> Iterator[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
+        queue, seen = [version], {version.id}
+        for view in queue:
+            if view.body.content.bound_by not in ("table", "nothing"):
+                continue
+            for source_id in view.body.inputs:
+                if source_id not in seen and (
+                    source := core.record_set.get(source_id, MaterializationRecord)
+                ):
+                    seen.add(source_id)
+                    if source.body.asset != version.body.asset:
+                        queue.append(source)
+                        yield core, source
+
+    return list_assets_needing_hash(core, itertools.islice(iter_possible_sources(), VIEW_SOURCES_MAX))
 
 
 def _find_cross_coalition_sources(
@@ -207,7 +234,7 @@ def build_version_row(core: CoalitionCore, version: VerifiedRecord[Materializati
     if intent is not None:
         details["requester"], run = intent.body.requester, intent.body.run
         details["run"], details["step"] = run.run, run.step
-        details["adopted"] = (run.orchestrator, run.step) == ADOPTION
+        details["adopted"] = run.is_adoption
         details["marks"] = list_version_taints(core, intent, version)
         if crossings := _describe_cross_coalition_inputs(core, intent.body, version):
             details["crossings"] = crossings
@@ -349,8 +376,12 @@ def _describe_permit_terms(record_set: RecordSet, version: MaterializationRecord
     }
 
 
-def build_record_bundle(core: CoalitionCore, target: bytes) -> bytes:
+def build_record_bundle(core: CoalitionCore, target: bytes, *, workloads: bool = False) -> bytes:
     """Build the encoded bundle with which anyone can verify the record `target` offline.
+
+    Args:
+        workloads: whether to add workload observations as targets. Callers must opt in, because clients up to 0.5.0
+            assume that a version's bundle has no other target.
 
     Raises:
         `RequestRefusedError`: with the code `not_found` if the record is unknown, or `lineage_incomplete` if a record
@@ -368,7 +399,7 @@ def build_record_bundle(core: CoalitionCore, target: bytes) -> bytes:
     )
     # No version depends on its workload observation, so a bundle can contain one only as a target, unless a vote
     # request lists it. The requested record comes first in `lineage`, so its own observation always fits.
-    lineage, _ = collect_with_dependencies((target,), core.record_set.get)
+    lineage, _ = collect_with_dependencies((target,) if workloads else (), core.record_set.get)
     observations = list_workload_observations(core.record_set, lineage)
     targets = (target, *certificate_ids, *(record.id for record in observations if record.id not in lineage))
     try:

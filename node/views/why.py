@@ -63,7 +63,7 @@ from comity.node.views import intents_and_decisions
 from comity.node.views.column_origins import find_column_origins, list_column_copies
 from comity.node.views.evaluation_traces import rebuild_evaluation_context
 from comity.node.views.invalidated_versions import describe_invalidated_version
-from comity.node.views.lineage import list_permit_vouchers
+from comity.node.views.lineage import list_audit_mode_sources, list_permit_vouchers
 from comity.node.views.paging import list_recent_records
 from comity.node.views.releases import explain_blocked_copies
 from comity.node.views.waiting_list import list_unsubmitted_step_rows
@@ -212,6 +212,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         "governed": _is_governed(core, subject.name) if subject.kind == "asset" else None,
         "observed": subject.kind == "asset" and core.read_audit_mode().covers(subject.name),
         "may_be_overwritten": newest is not None and was_in_audit_mode(core, newest),
+        "audit_mode_sources": list_audit_mode_sources(core, newest) if newest is not None else [],
         "intents": intents,
         "intents_more": len(subject.intents) - len(shown),
         "unasked": list_unsubmitted_step_rows(
@@ -736,6 +737,7 @@ def _explain_intent(
                     evaluated_group["needs"] = list(map(reason_to_json, needs))
     return {
         "intent": intent_view,
+        "adoption": record.body.run.is_adoption,
         "decision": decision,
         "work": _list_work_records(core, permit) if permit else [],
         "written": _summarize_written_versions(core, subject, record.body, permit) if permit else [],

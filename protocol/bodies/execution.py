@@ -185,6 +185,10 @@ class CodeReference(CanonicalStruct, frozen=True):
     reviewers: Annotated[tuple[SpiffeId, ...], msgspec.Meta(max_length=16)] = ()
 
 
+ADOPTION = ("comity", "adopt")
+"""The orchestrator and step names of an intent that adopts existing data, giving it a lineage."""
+
+
 class RunReference(CanonicalStruct, frozen=True):
     """The orchestrator that an intent came from, with the orchestrator's names for the run, step, and job."""
 
@@ -192,6 +196,11 @@ class RunReference(CanonicalStruct, frozen=True):
     run: ShortText
     step: ShortText = ""
     job: ShortText = ""
+
+    @property
+    def is_adoption(self) -> bool:
+        """Whether the run is `comity adopt`, which records existing data instead of writing it."""
+        return (self.orchestrator, self.step) == ADOPTION
 
 
 class Intent(CanonicalStruct, frozen=True):

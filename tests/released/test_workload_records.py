@@ -66,6 +66,19 @@ def test_released_node_and_verifier_accept_workload_observations(released_enviro
         version = commit_version(TrustedWorkload(new.home, issuer, "--class", "production").create_client())
         read = ReadRequest("", ASSET, DIGEST, 1, sidecar=version.sidecar)
         assert NodeClient.from_directory(old.home).verify_input(read).admitted
+        for form in ("prov", "in-toto"):
+            export = (
+                "lineage",
+                "export",
+                ASSET,
+                "--format",
+                form,
+                "--out",
+                tmp_path / form,
+                "--home",
+                new.home,
+            )
+            subprocess.run([*COMITY, *export], env=released_environment, timeout=TOOL_TIMEOUT_S, check=True)
         roots = tmp_path / "roots.toml"
         new.run_command("coalition", "roots", "--out", roots)
         automation = ("--kind", "automation", "--node-key", "--subject", "automation/main", "--asset", "**")

@@ -344,7 +344,11 @@ def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
     the step were permitted. There is one exception: if a step is refused because all of its columns were removed, the
     rules that removed them do explain the refusal.
     """
+    from comity.node.messages.catalog import is_builtin_restriction
+
     is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
+    if evaluation["mode"] == "refuse" and is_builtin_restriction(cause["code"], cause["rule"]):
+        return is_empty
     if is_empty and "columns" in cause["parameters"]:
         return True
     return evaluation["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"

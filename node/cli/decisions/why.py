@@ -48,7 +48,11 @@ from comity.node.cli.terminal.options import CommonOptions, declare_argument, de
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
-from comity.node.messages.version_states import format_version_state
+from comity.node.messages.version_states import (
+    OVERWRITTEN_MESSAGE,
+    describe_audit_mode_sources,
+    format_version_state,
+)
 from comity.node.messages.vouchers import describe_voucher
 from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
 from comity.protocol.errors import ComityError, ConfigError
@@ -378,15 +382,19 @@ def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
         print_reason(out, "because", cause, "", ("node", "cause"), step)
 
 
-def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -> None:
-    asset_label = format_asset_partition(explanation["name"], explanation["partition"] or "")
+def _print_audit_mode_warning(out: Console, explanation: WhyResponse) -> None:
     if explanation["observed"]:
         out.print("  Its steps run without enforcement. To see what the rules would do, run:")
         out.print(f"    comity audit-mode report --asset {quote_for_shell(explanation['name'])}")
     elif explanation.get("may_be_overwritten"):
-        out.print(
-            "  This describes the latest record. The data may since have been overwritten in audit mode."
-        )
+        out.print(f"  This describes the latest record. {OVERWRITTEN_MESSAGE}")
+    elif sources := explanation.get("audit_mode_sources"):
+        out.print(f"  {describe_audit_mode_sources(sources)}")
+
+
+def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -> None:
+    asset_label = format_asset_partition(explanation["name"], explanation["partition"] or "")
+    _print_audit_mode_warning(out, explanation)
     if full and explanation["actuation"]:
         out.print(
             f"{asset_label}: the latest committed version known to this node is {shorten_id(explanation['actuation'])},"
@@ -622,7 +630,8 @@ def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
     The clause says that the outputs were written, that work started, that the permit expired, or that it is still
     unused. `now` is the current time as a Unix timestamp.
     """
-    for kind, done in (("actuation", "written"), ("start", "started")):
+    is_adoption = request.get("adoption")
+    for kind, done in (("actuation", "adopted" if is_adoption else "written"), ("start", "started")):
         # Outputs that were staged but not committed don't count as written.
         rows = [row for row in request["work"] if row["kind"] == kind and row["state"] != "staged"]
         if rows:
@@ -640,6 +649,8 @@ def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
                     f" {INVALID_STATE_PHRASES[invalid_version['state']]}"
                 )
             return f"and {done}{part} at {format_time(rows[-1]['at'])}{run}{suffix}"
+    if is_adoption:
+        return "but not adopted"
     expires = request["decision"]["expires"] if request["decision"] is not None else 0
     return (
         f"but the permit expired at {format_time(expires)}"
@@ -796,6 +807,9 @@ def _print_missing_work_notes(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, has_failed: bool
 ) -> None:
     """Print a note if a permit has no recorded start, or if started work has no recorded result."""
+    if request.get("adoption"):
+        # No step will run under this permit, and the summary line already reports the skipped assets.
+        return
     if _has_unfinished_work(request) and not is_start_blocked(request["intent"]):
         out.print(
             "  no result was recorded, because the step failed for the reason shown above"

@@ -114,6 +114,7 @@ class AssetSummary:
         is_listed: whether the declared columns are an export's allowlist.
         columns: the columns listed in the materialization record.
         is_checked: whether the step wrote its table directly, so that Comity could only check the table.
+        is_adoption: whether the intent is for recording existing data instead of writing it.
         notes: additional sentences to display.
         copies: `(column, sentence)` pairs about output columns that are copies of input columns. Each sentence mentions
             both columns, and is listed once under each.
@@ -141,6 +142,7 @@ class AssetSummary:
     withheld: tuple[str, ...] = ()
     absent_disallowed: tuple[str, ...] = ()
     unnamed_count: int | None = None
+    is_adoption: bool = False
 
 
 def merge_asset_summaries(summaries: Iterable[AssetSummary]) -> AssetSummary:
@@ -433,7 +435,12 @@ def _summarize_requested_asset(
     sentences = tuple(
         (name, f"{copy['message']}.") for copy in copies for name in (copy["column"], copy["source"])
     )
-    summary = replace(summary, generation=max(generations, default=0), copies=sentences)
+    summary = replace(
+        summary,
+        generation=max(generations, default=0),
+        copies=sentences,
+        is_adoption=request.get("adoption", False),
+    )
     if version is None and intent["standing"] in _UNDECIDED_STATES:
         causes = [_format_reason(cause) for cause in intent["causes"] if cause["mode"] != "restrict"]
         reasons = [*(f"it needs {_format_reason(need)}" for need in intent["needs"]), *causes]

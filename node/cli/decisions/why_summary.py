@@ -25,6 +25,7 @@ from comity.node.cli.decisions.why_asset_states import (
 )
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.version_states import ADOPTION_MESSAGE
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import WhyResponse
@@ -47,7 +48,7 @@ _STATE_TEMPLATES: Final = {
     AssetState.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
     AssetState.EXPIRED: "The request for {} expired without a decision",
     AssetState.WITHDRAWN: "The request for {} was withdrawn before it was decided",
-    AssetState.RECORDED: "{} was written, but its request or permit is not stored on this node",
+    AssetState.RECORDED: "{} was recorded, but its request or permit is not stored on this node",
     AssetState.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",
     AssetState.UNGOVERNED: (
         "{} is not governed. No policy covers it, so Comity does not evaluate or record its writes"
@@ -66,6 +67,7 @@ _UNOBSERVED_COLUMNS_NOTE: Final = "Comity did not observe the columns of this ve
 _CHECKED_ONLY_NOTE: Final = (
     "Comity did not modify the table, and only checked that it complies with the permit."
 )
+_NOT_ADOPTED_NOTE: Final = "If `comity adopt` has finished, its output explains why."
 _NOT_ALLOWLISTED_REASON: Final = "it is not in the export's allowlist"
 _RENAMED_COLUMN_NOTE: Final = (
     "If this column was renamed before it was classified, its values may still be present under another name."
@@ -131,7 +133,8 @@ def _format_run_summary(explanations: Sequence[WhyResponse]) -> str:
     if len(summaries) == 1 or any(explanation["intents_more"] for explanation in explanations):
         return f"{run}: {_format_asset_summary(worst)}" if run else _format_asset_summary(worst)
     written = sum(part.state in _WRITTEN_STATES for part in summaries)
-    count = f"{run or 'The step'} has recorded writes for {written} of {len(summaries)} requested assets."
+    action = "adopted" if worst.is_adoption else "recorded writes for"
+    count = f"{run or 'The step'} has {action} {written} of {len(summaries)} requested assets."
     return (
         count
         if worst.state is AssetState.WRITTEN and not worst.effects
@@ -149,6 +152,14 @@ def _format_asset_summary(summary: AssetSummary) -> str:
         reasons = ["several rules apply"]
     if summary.state in _STATE_TEMPLATES:
         line = _append_reasons(_STATE_TEMPLATES[summary.state].format(name), summary.reasons)
+    elif summary.is_adoption:
+        line = (
+            f"{name} was adopted. {ADOPTION_MESSAGE}"
+            if summary.state in _WRITTEN_STATES
+            else f"{name} has not been adopted. {_NOT_ADOPTED_NOTE}"
+        )
+        if restrictions:
+            line += _append_reasons(f" The permit allows the asset only{restrictions}", reasons)
     elif summary.state in _UNWRITTEN_STATE_PHRASES:
         line = _append_reasons(
             f"{name} was permitted{restrictions}, {_UNWRITTEN_STATE_PHRASES[summary.state]}", reasons
@@ -228,7 +239,12 @@ def _format_column_summary(summary: AssetSummary, column: str) -> str:
                 f"The records for {asset} do not mention a column named {name}, and the permit does not"
                 " forbid it."
             )
-        line += f" {_UNOBSERVED_COLUMNS_NOTE}" if is_written else " No write has been recorded."
+        unrecorded = (
+            "The data has not been adopted." if summary.is_adoption else "No write has been recorded."
+        )
+        line += f" {_UNOBSERVED_COLUMNS_NOTE if is_written else unrecorded}"
+    elif summary.is_adoption:
+        line = _describe_adopted_column(summary, column, action, reasons)
     elif action and summary.is_checked:
         line = f"{permit} does not allow the column {name}, which was absent when Comity checked the table"
         line = _append_reasons(line, reasons)
@@ -263,6 +279,15 @@ def _explain_missing_column(summary: AssetSummary) -> str:
             " it from a withheld column"
         )
     return "no rule drops it, so either it is missing from an input or the step omitted it"
+
+
+def _describe_adopted_column(summary: AssetSummary, column: str, action: str, reasons: Sequence[str]) -> str:
+    """Describe a column of existing data, which Comity neither masked nor dropped."""
+    presence = "present" if column.casefold() in map(str.casefold, summary.columns) else "absent"
+    line = f"The column {quote_if_needed(column)} was {presence} when {summary.label} was adopted."
+    return (
+        _append_reasons(f"{line} The permit requires the column to be {action}", reasons) if action else line
+    )
 
 
 def _describe_column_action(summary: AssetSummary, column: str, action: str, reasons: Sequence[str]) -> str:

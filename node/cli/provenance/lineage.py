@@ -36,7 +36,11 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings, show_lines
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
-from comity.node.messages.version_states import format_version_state
+from comity.node.messages.version_states import (
+    OVERWRITTEN_MESSAGE,
+    describe_audit_mode_sources,
+    format_version_state,
+)
 from comity.node.messages.vouchers import describe_voucher
 from comity.protocol.errors import ConfigError
 
@@ -182,6 +186,10 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
         printed_ids.add(record_id)
         indent = "  " * min(depth, INDENT_DEPTH_MAX)
         _print_version_details(out, version, indent)
+        if not depth and lineage.get("may_be_overwritten"):
+            out.print(f"  {OVERWRITTEN_MESSAGE}")
+        elif not depth and (sources := lineage.get("audit_mode_sources")):
+            out.print(f"  {describe_audit_mode_sources(sources)}")
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
         if distant := len(version["inputs"]) - len(inputs):
             out.print(f"{indent}  also derived from {format_count(distant, 'version')} further upstream")
@@ -349,7 +357,7 @@ def export(
         # This format is signed with the node's key.
         signing.require_node_directory()
     with show_progress(_FETCH_PROGRESS_LABEL, as_json=at.as_json):
-        data = signing.create_reader_client().export_bundle(name, partition)
+        data = signing.create_reader_client().export_bundle(name, partition, workloads=True)
     bundle = decode_bundle(data)
     if form is not ExportFormat.BUNDLE:
         _export_in_format(form, bundle, signing, out, force=force, as_json=at.as_json)

@@ -290,9 +290,14 @@ _WRITER_NOTE = (
     "The coalition signed each version's permit. Only the writer signed the record of what the version"
     " contains and that it was committed. The voters did not inspect the data."
 )
+_UPSTREAM_RESTRICTIONS_NOTE = (
+    "This list may omit columns that were masked, pseudonymized, generalized, or dropped upstream."
+)
+"""A version doesn't inherit the obligations that replace values (docs/spec/lineage.md section 1)."""
 _TARGET_FIELD_MESSAGES = {
+    "adopted": "{}",
     **_WRITER_CLAIMS,
-    "restrictions": "Restrictions required by the permits for this version and its inputs: {}.",
+    "restrictions": "Restrictions required by this version's permit or inherited from its inputs: {}.",
     "authors": "Its code was written by {}.",
     "reviewers": "Its code was reviewed by {}.",
     "forge_reviews": "According to CI ({}), the code host recorded a review of its code.",
@@ -346,6 +351,22 @@ def _print_workloads(out: Console, report: BundleReport) -> None:
         out.print(f"  {message}")
 
 
+def _print_target_details(out: Console, target: dict[str, str]) -> None:
+    if "tier" in target:
+        is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
+        signature_note = ", and signed by the attested execution context" if is_signed else ""
+        verb = "adopted" if "adopted" in target else "written"
+        out.print(f"  It was {verb} at trust tier {target['tier']}{signature_note}.")
+    for name in filter(target.get, _TARGET_FIELD_MESSAGES):
+        out.print(f"  {_TARGET_FIELD_MESSAGES[name].format(target[name])}")
+        if name == "restrictions":
+            out.print(f"    {_UPSTREAM_RESTRICTIONS_NOTE}")
+    if target.get("accused"):
+        out.print(f"  This proves that {target['accused']} signed conflicting records: {target['rule']}.")
+    elif "rule" in target:
+        out.print("  This does not prove misbehavior by any member.")
+
+
 def _print_verification_report(
     out: Console, report: BundleReport, pinned_roots: Roots, fingerprint: str
 ) -> None:
@@ -372,16 +393,7 @@ def _print_verification_report(
         out.print(
             f"Target: {' '.join(description.split())} by {target['member']} ({shorten_id(target['id'])}){epoch_note}"
         )
-        if "tier" in target:
-            is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
-            signature_note = ", and signed by the attested execution context" if is_signed else ""
-            out.print(f"  It was written at trust tier {target['tier']}{signature_note}.")
-        for name in filter(target.get, _TARGET_FIELD_MESSAGES):
-            out.print(f"  {_TARGET_FIELD_MESSAGES[name].format(target[name])}")
-        if target.get("accused"):
-            out.print(f"  This proves that {target['accused']} signed conflicting records: {target['rule']}.")
-        elif "rule" in target:
-            out.print("  This does not prove misbehavior by any member.")
+        _print_target_details(out, target)
     _print_workloads(out, report)
     if any(target["kind"] == "actuation" for target in report.targets):
         out.print(_WRITER_NOTE)

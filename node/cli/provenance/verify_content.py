@@ -13,6 +13,7 @@ from comity.attestation.evaluation.claims import ReadableRecord, find_permitted_
 from comity.node.cli.terminal.formatting import format_count
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
+from comity.node.messages.version_states import ADOPTION_MESSAGE
 from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Policy
@@ -80,6 +81,7 @@ class BundleDescriber:
             "seen": _UNOBSERVED_MESSAGE
             if is_unobserved
             else summarize_enforcement(version.body, [])[1].get("seen", ""),
+            "adopted": ADOPTION_MESSAGE if permitted is not None and permitted.intent.run.is_adoption else "",
             "sha256": content.digest.hex() if is_file_digest and content.media_type in _FILE_TYPES else "",
             "columns": ", ".join(map(unescape_column_name, content.columns)),
             "withheld": _describe_withheld_columns(version.body),

@@ -20,6 +20,7 @@ from comity.node.messages.commands import (
     COMMANDS_NEEDING_HOME,
     READ_ONLY_COMMANDS,
     add_option_to_commands,
+    find_command,
 )
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 REMOTE_COMMANDS: Final = frozenset({"lineage export", "lineage show", "policy review", "waiting", "why"})
 """The commands that work with a read-only token. `node/api/viewer_routes.py` lists the routes that they call."""
+_NODE_DIRECTORY_COMMANDS: Final = (READ_ONLY_COMMANDS | COMMANDS_NEEDING_HOME) - REMOTE_COMMANDS
 _SELF_REPORTING_COMMANDS: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
 )
@@ -95,6 +97,18 @@ def add_command_options(text: str) -> str:
     return add_option_to_commands(
         text, COMMANDS_NEEDING_COALITION, "--coalition", lambda: _get_coalition_argument(running_command.home)
     )
+
+
+def format_remote_note(text: str) -> str:
+    """Return the note to append to a line that suggests a command which the user's read-only token can't run."""
+    command = get_running_command()
+    # A remote review already explains that the operator publishes the policy.
+    if command.remote is None or "policy review" in command.names or isinstance(text, VerbatimText):
+        return ""
+    if not (name := find_command(text, _NODE_DIRECTORY_COMMANDS)):
+        return ""
+    # A shell comment keeps a bare command valid when the rest of the line is copied.
+    return f" (`comity {name}` needs the node directory.)" if "`" in text else "  # needs the node directory"
 
 
 def _get_coalition_argument(home: NodeDirectory | None) -> str:

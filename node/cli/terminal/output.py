@@ -32,10 +32,9 @@ class Console:
 
     def print(self, *lines: str) -> None:
         """Print `lines`, or a blank line if there are none. Exit with status 1 if the output pipe has been closed."""
+        texts = (invocation.add_command_options(line) + invocation.format_remote_note(line) for line in lines)
         try:
-            sys.stdout.write(
-                "\n".join(escape_invisible(invocation.add_command_options(line)) for line in lines) + "\n"
-            )
+            sys.stdout.write("\n".join(map(escape_invisible, texts)) + "\n")
             sys.stdout.flush()
         except BrokenPipeError:
             # Redirect stdout, because Python would otherwise try to flush it again at exit.

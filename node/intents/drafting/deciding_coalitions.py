@@ -22,10 +22,10 @@ from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
-from comity.node.derived_state.assets import ADOPTION, require_governance, resolve_asset_id
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
-from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.execution import ADOPTION, MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
 from comity.protocol.serialization.toml_values import format_utc_timestamp

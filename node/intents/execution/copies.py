@@ -42,7 +42,7 @@ from comity.node.client.problems import RequestRefusedError, build_not_found_err
 from comity.node.client.step_schemas import GovernanceSummary, PublicationRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
-from comity.node.derived_state.assets import ADOPTION, format_local_asset_name
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.results import (
     find_release_blockers,
     iter_heads_needing_approval,
@@ -276,7 +276,7 @@ def refuse_if_version_approval_required(
     code is `store_without_copies`. Adopted data is exempt because it already exists, and query extracts are exempt
     because they are not tables in a store.
     """
-    if get_extract_source(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
+    if get_extract_source(asset) or intent.run.is_adoption:
         return
     policies = [bundle.policy for bundle in core.policies]
     recipients = {name for policy in policies for entry in policy.releases for name in entry.recipients}

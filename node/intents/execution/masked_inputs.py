@@ -17,7 +17,6 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import (
-    ADOPTION,
     format_local_asset_name,
     require_governance,
     resolve_asset_id,
@@ -119,8 +118,7 @@ class InputMaskingAnalyzer:
             return {}, []
         by_output: dict[str, UpstreamMasking] = {}
         warnings: dict[str, None] = {}
-        run = self._intent.body.run
-        is_adoption = (run.orchestrator, run.step) == ADOPTION
+        is_adoption = self._intent.body.run.is_adoption
         for asset in self._obligations:
             if get_extract_source(asset):
                 by_output[asset] = self._analyze_extract_source(asset)

@@ -57,10 +57,11 @@ export function roles(needs, approvals = []) {
 }
 
 /** A request in a list: who wants to make what, and for which purpose. A step for which nobody could be asked has no requester. */
-export function sentence({ requester, requester_kind, member, assets, purpose, realm, open }) {
+export function sentence({ requester, requester_kind, member, assets, purpose, realm, open, adoption }) {
   return [
     requester ? [subject(requester, requester_kind), requester.startsWith(`spiffe://${member}/`) ? "" : `, on behalf of ${member},`] : member,
-    open ? " wants to create " : " asked to create ",
+    open ? " wants to " : " asked to ",
+    adoption ? "adopt the existing data of " : "create ",
     made(assets, member, realm),
     purpose ? [" for the purpose ", codeName(purpose), "."] : ".",
   ];

@@ -131,7 +131,7 @@ function toldCard(each, said, i) {
   return el(
     "article",
     { class: "card" },
-    el("h2", { class: "sentence" }, sentence(asked)),
+    el("h2", { class: "sentence" }, sentence({ ...asked, adoption: each.adoption })),
     stands(asked),
     asked.open ? rules(asked) : null,
     because(asked),

@@ -35,7 +35,7 @@ ENTRIES = (AssetRule("*/patients", "health", LISTED), AssetRule("*/out/**", "out
 POLICY = build_policy_body(
     RULES, assets=(*ENTRIES, AssetRule("*/**", "internal")), sentences={"stays": "Names stay here."}
 )
-FROM_PATIENTS = f"Names stay here. (class personal, inherited from {NORTH}/patients)"
+FROM_PATIENTS = f"Names stay here. (class personal, assigned in {NORTH}/patients)"
 
 
 async def typed(home: Path, line: str) -> str:
@@ -102,14 +102,14 @@ async def test_class_propagates_through_unclassified_assets(place: Path) -> None
         )
         said = await typed(home, "why out/undeclared")
         assert "all columns except those in a withheld class" in said
-        assert f"from {NORTH}/patients, {NORTH}/renamed)" in said
+        assert f"assigned in {NORTH}/patients, {NORTH}/renamed)" in said
         assert FROM_PATIENTS in await typed(home, "intent explain --asset out/new --input cleaned")
 
         (place / "policy.cedar").write_text(RULES.replace('"outgoing"', '"internal"'))
         (place / "policy.toml").write_text(
             'rules = "policy.cedar"\n[[assets]]\npattern = "*/**"\ndata_class = "internal"\n'
         )
-        assert f"from {NORTH}/patients" in await typed(home, f"policy test {place / 'policy.toml'}")
+        assert f"assigned in {NORTH}/patients" in await typed(home, f"policy test {place / 'policy.toml'}")
 
 
 async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns(place: Path) -> None:

@@ -103,7 +103,9 @@ class Site:
     def assert_same_result(self, command, status=None):
         local = run_comity(*command.split(), "--home", self.node.home, status=status)
         results = (local, self.run_remotely(command))
-        expected, actual = (replace(r, output=re.sub(r'"now": \d+', "", r.output)) for r in results)
+        assert "needs the node directory" not in local.output
+        varying = r'"now": \d+|  # needs the node directory| \(`[^`]+` needs the node directory\.\)'
+        expected, actual = (replace(r, output=re.sub(varying, "", r.output)) for r in results)
         assert actual == expected
         return actual
 
@@ -190,6 +192,17 @@ def test_remote_result_matches_local_result(site, command, status):
 def test_remote_result_matches_for_shared_coalition(site, command):
     site.assert_same_result(f"{command} --coalition study")
     site.assert_same_result(f"{command} --coalition study --json")
+
+
+def test_suggested_commands_that_token_cannot_run_are_marked(site):
+    for command, suggestion in (
+        ("why held", "comity coalition show"),
+        ("lineage export out/wards --out bundle --force --coalition home", "comity coalition roots"),
+    ):
+        lines = site.run_remotely(command).output.splitlines()
+        marked = "\n".join(line for line in lines if line.endswith("  # needs the node directory"))
+        assert suggestion in marked
+        assert "comity verify" not in marked
 
 
 def test_commands_need_neither_node_directory_nor_extras(site):

@@ -44,6 +44,7 @@ NO_SPELLING = "_u-cmVsZWFzZWQvYWxs_"
 """It holds `released/all`, which are two parts."""
 CASES: list[tuple[Any, str]] = [
     (asked(), f"{PIPELINE} wants to create pooled{CARE}"),
+    (asked(adoption=True, open=False), f"{PIPELINE} asked to adopt the existing data of pooled{CARE}"),
     # The requester: a person, an agent of another organization, and somebody whose credential is not known.
     (
         asked(requester=f"spiffe://{NORTH}/operator/7f", requester_kind="person", open=False),
