@@ -40,6 +40,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, WorkerThread
 from comity.node.maintenance.coalition_store_repair import repair_coalition_stores
+from comity.node.node_dir.data_keys import ensure_data_secret
 from comity.node.node_dir.metrics_token import read_metrics_token
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.peer_proxy import build_peer_connector
@@ -329,6 +330,10 @@ class _Node:
         for home, problem in unavailable.items():
             await self.worker.run(partial(self._mark_unavailable, home, problem))
         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
+        # Create the secret now, so that even a backup that predates the first pseudonym contains it. If that fails, the
+        # first step that needs the secret reports the error.
+        with suppress(ConfigError):
+            await self.worker.run(partial(ensure_data_secret, self.directory.home))
         self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
         # This is the only coalition in which the node gossips with nodes that run earlier Comity releases.
