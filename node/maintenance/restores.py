@@ -61,6 +61,11 @@ _POOLING_HISTORY_LOST_MESSAGE: Final = (
     "The history of earlier responses to pooled queries has been lost. Run `comity offer` to see how to"
     " continue."
 )
+_COLUMN_CLASSES_LOST_MESSAGE: Final = (
+    "A table that was written after the backup may contain classified data that its restored record doesn't"
+    " list. Rematerialize such tables before you export from them. If an incremental dbt model or its upstream"
+    " models were edited after the backup, run dbt with --full-refresh."
+)
 _CODE_REVIEWS_LOST_MESSAGE: Final = (
     " Earlier code reviews, and authorship records signed by people, are no longer valid in that coalition"
     " and must be signed again."
@@ -178,6 +183,7 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
             describe_restore(last),
             *rules,
             *read_errors,
+            _COLUMN_CLASSES_LOST_MESSAGE,
             *([_POOLING_HISTORY_LOST_MESSAGE] if any(home.pooling.glob("*.offer")) else []),
         ],
         [

@@ -117,7 +117,8 @@ def record_start_and_issue_key(
             " unencrypted.",
             hint=(
                 "Write it with GovernedFilesIOManager, comity.Files, or `comity exec`, using a version of"
-                " Comity that supports sealing."
+                " Comity that supports sealing. Database tables and dbt models cannot be sealed, so they need a"
+                " policy entry whose data class is not sealed."
             ),
         )
     for coalition, _, _ in permits:
