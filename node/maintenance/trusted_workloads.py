@@ -115,6 +115,7 @@ def save_workload(
 
     Raises:
         `ConfigError`: if a class is unknown, or the organization key is needed but unavailable. Nothing has changed.
+            Also raised if another command changes or revokes the workload before this one finishes.
         `NodeError`: if the node rejects a credential. Running the command again completes the change.
     """
     previous, coalitions = find_worker(signing.home, worker.name), list_workload_credentials(signing)
@@ -154,14 +155,19 @@ def save_workload(
         worker, trust=replace(trust, classes=stored.classes, days=stored.days)
     ):
         # After a crash, the old subject must not have the new classes, nor the new subject the old ones.
-        save_worker(signing.home, replace(worker, trust=replace(trust, is_pending=True)))
+        interim = replace(worker, trust=replace(trust, is_pending=True))
     else:
         # Running steps keep their access. After a crash, a rerun must not fall back to the old classes.
-        save_worker(signing.home, replace(worker, trust=replace(trust, days=stored.days)))
+        interim = replace(worker, trust=replace(trust, days=stored.days))
+    save_worker(signing.home, interim)
     for coalition, record in zip(outdated, records, strict=True):
         _deliver_credential(coalition.signing, record)
-    if find_worker(signing.home, worker.name) is None:
-        raise ConfigError(f"The workload {worker.name} was revoked in the meantime, and remains revoked.")
+    if find_worker(signing.home, worker.name) != interim:
+        raise ConfigError(
+            f"The workload {worker.name} was changed or revoked in the meantime, and that change remains in"
+            " effect. To see the result, run:",
+            command="comity worker list",
+        )
     save_worker(signing.home, worker)
     return warnings
 

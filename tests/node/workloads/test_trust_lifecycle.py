@@ -148,6 +148,23 @@ def test_renewal_does_not_undo_a_concurrent_update(north, workload, monkeypatch)
     assert get_credentials(north)["home"]["classes"] == ["agent"]
 
 
+@pytest.mark.parametrize("stage", ["_sign_credentials", "_deliver_credential"])
+@pytest.mark.parametrize("command", ["revoke prod", "trust prod --no-launchers"])
+def test_update_does_not_undo_a_concurrent_command(north, workload, monkeypatch, stage, command):
+    original = getattr(trusted_workloads, stage)
+
+    def run_command_first(*arguments):
+        monkeypatch.setattr(trusted_workloads, stage, original)
+        north.comity("worker", *command.split())
+        return original(*arguments)
+
+    monkeypatch.setattr(trusted_workloads, stage, run_command_first)
+    assert "in the meantime" in trust(north, "--class", "agent", status=2)["error"]["message"]
+    with pytest.raises(NodeError) as raised:
+        workload.create_client(LAUNCHER).get_governed_assets()
+    assert raised.value.code == "token_wrong"
+
+
 def test_key_renewal_never_reissues_an_earlier_credential(harness, north, workload):
     trust(north, "--class", "data-steward")
     north.comity("key", "renew")

@@ -129,6 +129,15 @@ def test_update_keeps_omitted_options_and_needs_no_organization_key(home, issuer
     assert cleared == updated["trust"] | {"images": [], "launchers": []}
 
 
+@pytest.mark.parametrize("new_terms", [(), ("--days", 30)])
+def test_warns_when_an_update_drops_an_image(home, issuer, offline, new_terms):
+    trust(home, *TERMS, "--issuer", issuer.url, "--api-server", issuer.url, "--image", IMAGE)
+    assert trust(home, "--image", IMAGE, "--image", NEXT_IMAGE).json["warnings"] == []
+    (warning,) = trust(home, "--image", NEXT_IMAGE, *new_terms).json["warnings"]
+    assert f"{IMAGE} is no longer allowed" in warning
+    assert trust(home, "--any-image").json["warnings"] == []
+
+
 def test_pod_defaults_apply_only_to_the_clusters_issuer(home, issuer, offline, monkeypatch, tmp_path):
     simulate_pod(monkeypatch, tmp_path, issuer.issue("node", "api"), issuer.server_port)
     typed = trust(home, *TERMS, "--issuer", "https://kubernetes.default.svc", status=2)
