@@ -29,7 +29,7 @@ def check(at: CommonOptions) -> None:
         "warnings": list(result.warnings),
     }
     lines = [f"warning: {warning}" for warning in result.warnings]
-    listen = result.config.listen or "not listening on a port"
+    listen = result.config.listen or "not listening for other nodes"
     lines.append(f"{signing.home.config} and the related files are valid: {result.config.node}, {listen}")
     if result.coalition is None:
         lines.append(

@@ -41,7 +41,7 @@ AddressesOption = Annotated[
     declare_option(
         "ADDRESS",
         "Address that other nodes use to reach this node, if different from the listen address. Can be"
-        " repeated. Pass `none` to make only outbound connections, without opening a port.",
+        " repeated. Pass `none` to open no port for other nodes, and use only outbound connections to them.",
     ),
 ]
 PartnersAddressOption = Annotated[
@@ -49,8 +49,8 @@ PartnersAddressOption = Annotated[
     declare_option(
         "HOST:PORT",
         "Address that partners use to reach the node. The node listens on that port on all interfaces. Can"
-        " be repeated. Pass `none` to make only outbound connections, without opening a port. The setting"
-        " is saved for future starts.",
+        " be repeated. Pass `none` to open no port for other nodes, and use only outbound connections to them."
+        " The setting is saved for future starts.",
     ),
 ]
 ListenOption = Annotated[
@@ -297,7 +297,7 @@ def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
         print_json(ready)
     else:
         addresses = ", ".join(ready["addresses"])
-        where = f"listening on {addresses}" if addresses else "outbound connections only"
+        where = f"listening on {addresses}" if addresses else "not listening for other nodes"
         print(f"{ready['node']} is ready: {where}, local API at {ready['socket']}", flush=True)  # noqa: T201
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import socket
+from dataclasses import replace
 
 import pytest
 
+from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.node.retention_rules import find_file_retention_rule
@@ -22,6 +24,7 @@ from in_process_nodes import (
     join_coalition,
     sign_coalition_file,
 )
+from ports import find_free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -63,3 +66,17 @@ def test_detached_node_reports_startup_and_stops_gracefully() -> None:
         # This process is no node, although it listens there.
         with socket.create_server(str(home.socket), family=socket.AF_UNIX):
             assert not run_comity(*stop).json["stopped"]
+
+
+def test_node_with_only_a_worker_port_does_not_claim_to_have_no_port() -> None:
+    with create_short_temp_dir() as place:
+        home, (port,) = create_member(place, "clinic.example"), find_free_ports(1)
+        join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
+        config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{port}")
+        write_config(home.config, config, replace=True)
+        try:
+            assert " is ready: not listening for other nodes," in detach(home, "--address", "none")[0]
+            socket.create_connection(("127.0.0.1", port)).close()
+        finally:
+            run_comity("node", "stop", "--home", home.path)
+        assert "not listening for other nodes" in run_comity("config", "check", "--home", home.path).output
