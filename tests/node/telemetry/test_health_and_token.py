@@ -23,6 +23,7 @@ from comity.node.maintenance.doctor_machine import check_metrics_token
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry import heartbeat, metrics_at_scrape
+from command_line import run_comity
 from in_process_nodes import create_coalition, open_node_group
 from memory_coalition import NORTH, SOUTH
 from metrics_scraper import parse_metrics, send_raw_http_request
@@ -164,3 +165,15 @@ def test_checks_report_port_that_serves_only_health(
     findings = list(check_metrics_token(DoctorContext(home, SystemClock(), {}, config=result.config)))
     assert [finding.verdict for finding in findings] == verdicts
     assert sum("serves only /healthz" in warning for warning in result.warnings) == verdicts.count("warning")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("token_file", "restored"), [("scraper.token", "metrics.token"), ("", "")])
+def test_backup_omits_token_and_restore_resets_its_path(place: Path, token_file: str, restored: str) -> None:
+    home, _ = create_node(place, token_file=token_file)
+    (home.path / "scraper.token").write_text(TOKEN)
+    backup, key = place / "backup", home.get_key_path("organization")
+    run_comity("node", "backup", backup, "--home", home.path)
+    assert TOKEN.encode() not in backup.read_bytes()
+    run_comity("node", "restore", backup, place / "new", "--organization-key", key)
+    assert read_config(NodeDirectory(place / "new").config).metrics_token_file == restored
