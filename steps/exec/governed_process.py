@@ -48,7 +48,7 @@ from comity.steps.exec.command_measurement import (
 )
 from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import open_work_folder, prepare_file
-from comity.steps.lifecycle.errors import StepDeferred, StepError
+from comity.steps.lifecycle.errors import StepDeferred, StepError, find_token_error
 from comity.steps.lifecycle.exports import report_audit_mode_output
 from comity.steps.lifecycle.permit_requests import RUNNABLE_OUTCOMES, WAIT_SLICE_S, request_decision
 from comity.steps.lifecycle.staged_output import StagedOutput
@@ -130,7 +130,12 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
         `NodeError`: if the node returns no usable response.
     """
     plan = read_plan(intent)
-    validate_plan_assets(plan, intent)
+    try:
+        validate_plan_assets(plan, intent)
+    except ConfigError as exc:
+        if token_error := find_token_error(exc):
+            raise token_error from None
+        raise
     client = RetryingClient(
         create_node_client(find_configured_node(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN)
     )

@@ -220,11 +220,18 @@ def translate_node_error(
     return error_class(f"{what}: {error}", causes, response, node_error=error)
 
 
+def find_token_error(error: ComityError) -> NodeError | None:
+    """Return the authentication failure that caused `error`, if any, so that its code and retry flag can be reported.
+
+    A worker's token is first checked when it lists the governed assets, which raises `ConfigError` for any failure.
+    """
+    cause = error.__cause__
+    return cause if isinstance(cause, InvalidTokenError | WorkloadUnverifiedError) else None
+
+
 def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:
     """Build the error for a step that couldn't reach its node. `what` describes the action that failed."""
-    if isinstance(error.__cause__, InvalidTokenError | WorkloadUnverifiedError):
-        # A worker's token is first checked when it lists the governed assets. Keep that error's code and retry flag.
-        error = error.__cause__
+    error = find_token_error(error) or error
     node_error = error if isinstance(error, NodeError) else None
     cause = CodedReason(node_error.code if node_error is not None else "config_wrong", message=str(error))
     details = {"hint": node_error.hint if node_error is not None else ""}

@@ -16,9 +16,15 @@ JOB_SECRET = "the-runner-secret"
 class WorkloadIssuer(ThreadingHTTPServer):
     """An issuer that signs with the last of its `keys`, and lists the paths that were requested in `requests`."""
 
-    def __init__(self):
+    def __init__(self, tls_directory=None):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
+        if tls_directory:
+            # `proxies` needs pytest, which the benchmarks that use this issuer don't install.
+            from proxies import enable_tls
+
+            self.url = f"https://localhost:{self.server_port}"
+            self.ca_file = enable_tls(self, tls_directory, "localhost")
         self.keys, self.requests, self.is_down, self.lifetime_s = [], [], False, 600
         self.add_key()
 
@@ -63,8 +69,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def run_workload_issuer():
-    with WorkloadIssuer() as issuer:
+def run_workload_issuer(tls_directory=None):
+    """Run an issuer. With a `tls_directory`, it serves HTTPS, and writes its `ca_file` there."""
+    with WorkloadIssuer(tls_directory) as issuer:
         threading.Thread(target=issuer.serve_forever, args=(0.02,), daemon=True).start()
         try:
             yield issuer
