@@ -78,6 +78,10 @@ class DbtModels:
             sources=replace(code, assets=model_sources),
         )
 
+    def require_full_refresh(self, names: Iterable[str]) -> None:
+        """Make dbt refuse to keep the existing rows of these models, whose records were lost in a restore."""
+        self._plan = replace(self._plan, with_lost_rows=[self.ids[name] for name in names])
+
     def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
         """Set an audit-mode plan, in which dbt builds everything unchanged and reports the columns of `exports`."""
         models = {self.ids[AssetName.from_id(output.asset).path]: output for output in exports}

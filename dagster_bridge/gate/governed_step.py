@@ -23,6 +23,7 @@ from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, serialize_reasons
 from comity.dagster_bridge.gate.lake_tables import prepare_lake_outputs
+from comity.dagster_bridge.gate.lost_writes import LostWrites
 from comity.dagster_bridge.gate.output_stores import (
     UnhashedDataOptions,
     VerifyingIOManager,
@@ -464,6 +465,10 @@ class GovernedStep(StepLifecycle):
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
+            if lost := self._find_lost_writes(context):
+                self.dbt.require_full_refresh(
+                    get_step_asset_id(context, key) for key in keys if lost.has_rows_from_other_sql(key)
+                )
         else:
             starting = self._prepare_stores(context, engine_keys)
         if not op_outputs:
@@ -726,6 +731,17 @@ class GovernedStep(StepLifecycle):
             )
         if self.unbound.reads != "allow":
             self._refuse_unverified_inputs_after_audit_mode()
+        if lost := self._find_lost_writes(context):
+            for name in filter(self.should_verify_input, keys):
+                lost.require_recorded_input(keys[name], name, set(self.list_input_partitions(name)))
+
+    def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
+        """Return the writes that a restore lost, or `None` if there was no restore or `unbound_reads="allow"`."""
+        return (
+            LostWrites(self, context)
+            if self.response.restore_periods and self.unbound.reads != "allow"
+            else None
+        )
 
     def _refuse_unverified_inputs_after_audit_mode(self) -> None:
         """Raise `ReadRefused` if audit mode may have overwritten an input that the step couldn't verify."""

@@ -9,6 +9,7 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.failures import Metadata, serialize_reasons
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
+from comity.dagster_bridge.gate.lost_writes import RECORD
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, iter_op_input_keys
 from comity.node.client import RefusalRequest
@@ -16,9 +17,6 @@ from comity.protocol.bodies.engine_media_types import get_enforcement_mode
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 
-RECORD: Final = "comity/record"
-"""Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
-partitions."""
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
 """Materialization metadata. The columns that Comity dropped."""
 ROWS_WITHHELD: Final = "comity/rows_withheld"

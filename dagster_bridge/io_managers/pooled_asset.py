@@ -13,7 +13,7 @@ from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY
 from comity.dagster_bridge.gate.failures import raise_as_dagster_failures, to_dagster_failure
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
-from comity.dagster_bridge.gate.output_metadata import RECORD
+from comity.dagster_bridge.gate.lost_writes import RECORD
 from comity.dagster_bridge.gate.output_stores import get_output_manager
 from comity.dagster_bridge.introspection.internals import (
     StepExecutionContext,

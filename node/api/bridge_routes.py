@@ -65,6 +65,7 @@ from comity.node.client.step_schemas import (
     StepResponse,
     TableReadRequest,
     TableReadResponse,
+    UnknownRecordsRequest,
 )
 from comity.node.derived_state import published_assets
 from comity.node.derived_state.assets import resolve_asset_id
@@ -94,6 +95,7 @@ from comity.node.intents.execution import (
     withdrawal_periods,
 )
 from comity.node.intents.execution.permit_values import build_permit_values
+from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
@@ -231,6 +233,12 @@ async def verify_input_read(at: NodeContextParam, body: ReadRequest) -> Response
 async def check_undeclared_table_read(at: NodeContextParam, body: TableReadRequest) -> Response:
     """Find the governed assets stored in a table that a step reads without declaring it."""
     return await at.call_and_respond(find_undeclared_assets, at.core, body)
+
+
+@routes.post("/unknown-records", list[str])
+async def find_unknown_records(at: NodeContextParam, body: UnknownRecordsRequest) -> Response:
+    """List the given record IDs that the node doesn't store, such as those lost in a restore."""
+    return await at.call_and_respond(list_unknown_records, at.core, body)
 
 
 @routes.post("/starts", StartResponse)

@@ -333,6 +333,12 @@ class NodeClient:
 
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
 
+    def list_unknown_records(self, records: list[str]) -> list[str]:
+        """Return the IDs in `records` that the node doesn't store, for example because it was restored."""
+        from comity.node.client.step_schemas import UnknownRecordsRequest
+
+        return self._post("/v1/unknown-records", UnknownRecordsRequest(records), list[str])
+
     def submit_launch(self, form: LaunchRequest) -> LaunchResponse:
         """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
         from comity.node.client.launch_schemas import LaunchResponse

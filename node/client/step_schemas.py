@@ -36,6 +36,8 @@ ADDITIONAL_PARTITIONS_MAX: Final = 256
 """The maximum number of additional partitions in one start request. The node handles this many in a few tenths of a
 second.
 """
+UNKNOWN_RECORDS_MAX: Final = 1_000
+"""The maximum number of IDs in one `UnknownRecordsRequest`."""
 SOURCE_FILES_MAX: Final = 20_000
 """The maximum number of source files for one step. The paths and digests of this many files fill half of a request."""
 
@@ -445,6 +447,10 @@ class StepResponse:
     """
     inputs_needing_hash: list[str] = field(default_factory=list[str])
     """The inputs that audit mode may have overwritten. The step must not use them without comparing a content hash."""
+    restore_periods: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    """For each restore of the node, the Unix times of the backup and the restore. Records from these periods may be
+    lost.
+    """
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
@@ -557,6 +563,14 @@ class ReadRequest:
     """The assets that each of the `views` reads directly. The node needs these for adopted views, whose records list no
     inputs.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownRecordsRequest:
+    """A request to find out which of these records the node doesn't store."""
+
+    records: list[str]
+    """Up to 1,000 record IDs."""
 
 
 @dataclass(frozen=True, slots=True)

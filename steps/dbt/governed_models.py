@@ -25,7 +25,11 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.built_relation import open_relation, quarantine_relation, restrict_existing_table
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.known_columns import KnownColumns
-from comity.steps.dbt.lost_classes import require_classified_older_rows, withhold_derived_columns
+from comity.steps.dbt.lost_classes import (
+    LOST_ROWS_CAUSE,
+    require_classified_older_rows,
+    withhold_derived_columns,
+)
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.restricting import (
@@ -135,6 +139,8 @@ class PermitEnforcer:
             or model.reads_itself
             or model.settings.has_foreign_rows,
         )
+        if model.id in self._plan.with_lost_rows and model.will_add_to_existing_table():
+            raise self._record_refusal(model, LOST_ROWS_CAUSE)
         try:
             # An export without an allowlist must report its columns first, so that they can be reviewed.
             if permitted.columns or not permitted.has_allowlist:

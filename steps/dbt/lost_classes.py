@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from comity.node.client import PermittedOutput
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.sql_tracing.sources import trace_column_sources
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (
@@ -25,6 +25,16 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 if TYPE_CHECKING:
     from comity.steps.dbt.known_columns import KnownColumns
     from comity.steps.dbt.model import DbtModel
+
+LOST_ROWS_CAUSE: Final = CodedReason(
+    "columns_undeclared",
+    message=(
+        "The table has rows that were built after the node's backup, when this model or an upstream model had"
+        " different SQL. The restored node doesn't know the classes of those rows. Run dbt with --full-refresh."
+        " To keep the rows instead, classify their columns in the policy, and build the model once with"
+        " govern(defs, unbound_reads='allow')."
+    ),
+)
 
 
 def withhold_derived_columns(

@@ -32,6 +32,7 @@ class DbtPlan:
             each model in `models`.
         stopped: The exports whose allowlist has only columns with personal data, keyed by unique ID. These exports have
             no permit, and make the run fail.
+        with_lost_rows: The unique IDs of the models whose existing rows may have classes that a node restore lost.
     """
 
     models: dict[str, PermittedOutput]
@@ -42,6 +43,7 @@ class DbtPlan:
     sources: SourceManifest = field(default_factory=SourceManifest)
     in_audit_mode: bool = False
     stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
+    with_lost_rows: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)

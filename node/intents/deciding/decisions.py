@@ -230,7 +230,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
     - The outputs whose digests any of those coalitions requires to be salted.
     - The outputs to share with partners.
     - The inputs that need decryption keys.
-    - The inputs that audit mode may have overwritten.
+    - The inputs that audit mode may have overwritten, and the periods whose records a restore may have lost.
     - The inputs that are closed exports in any coalition. These are listed only if the step also writes a closed
       export.
     """
@@ -259,6 +259,9 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         shared=_list_shared_outputs(combined, responses[0].core),
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
         inputs_needing_hash=list_assets_needing_hash(responses[0].core, all_inputs),
+        restore_periods=[
+            (entry.backup, entry.at) for entry in responses[0].core.restore_state.read_restores()
+        ],
     )
 
 

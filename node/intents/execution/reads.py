@@ -17,8 +17,14 @@ from comity.node.access_checks.authorization import (
     iter_unmet_conditions,
 )
 from comity.node.access_checks.request import AccessRequest
-from comity.node.client.problems import parse_hex_id
-from comity.node.client.step_schemas import CodedReason, ReadRequest, ReadResponse
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.step_schemas import (
+    UNKNOWN_RECORDS_MAX,
+    CodedReason,
+    ReadRequest,
+    ReadResponse,
+    UnknownRecordsRequest,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import get_crossing_slots, list_linked_intents
@@ -100,6 +106,16 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
     return replace(
         responses[0], unrecorded_in=unrecorded, changed_sources=changed, needs_adoption=needs_adoption
     )
+
+
+def list_unknown_records(core: CoalitionCore, request: UnknownRecordsRequest) -> list[str]:
+    """Return the requested record IDs that none of the node's coalitions stores."""
+    if len(request.records) > UNKNOWN_RECORDS_MAX:
+        raise RequestRefusedError("form_invalid", f"Specify at most {UNKNOWN_RECORDS_MAX:,} records.", 422)
+    unknown = {parse_hex_id(record, "record") for record in request.records}
+    for coalition in core.coalitions:
+        unknown -= coalition.store.find_existing_ids(unknown)
+    return sorted(record.hex() for record in unknown)
 
 
 def _needs_new_adoption(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:

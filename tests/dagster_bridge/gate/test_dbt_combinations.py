@@ -40,6 +40,7 @@ KINDS = ("incremental", "table", "view")
 EXPORTS = [f"out_{kind}" for kind in KINDS]
 MASKED = 'outgoing\nkeep = ["id", "ward", "age"]\nmask = { email = "hidden" }\n'
 DEFINITIONS = """
+import json
 from pathlib import Path
 import comity
 import dagster as dg
@@ -48,7 +49,7 @@ from comity.dagster_bridge import govern
 
 PROJECT = Path(__file__).parents[1] / "transform"
 
-@dbt_assets(manifest=PROJECT / "target/manifest.json")
+@dbt_assets(manifest=json.loads((PROJECT / "target/manifest.json").read_text()))
 def study(context: dg.AssetExecutionContext, dbt: DbtCliResource):
     yield from dbt.cli(["run", *context.run.tags["flags"].split()], context=context).stream()
 
@@ -85,8 +86,9 @@ def build_policy(exports=MASKED, **entries):
 class Clinic:
     """A node, and a project in which an export of each materialization selects all of the `people` model."""
 
-    def __init__(self, harness, warehouse, capsys):
+    def __init__(self, harness, warehouse, instance, capsys):
         self.harness, self.warehouse, self._capsys = harness, warehouse, capsys
+        self.instance = instance
         self.is_snowflake = warehouse.adapter == "snowflake"
         self.schema, self.folder, self.log = f"s{secrets.token_hex(4)}", harness.place / "project", ""
         self._file = self.folder / "pipeline/definitions.py"
@@ -117,12 +119,19 @@ class Clinic:
             f"delete from {self.schema}.raw", f"insert into {self.schema}.raw values {rows}"
         )
 
+    def edit_exports(self, **queries):
+        files = {
+            f"models/out_{kind}.sql": f"{{{{ config(materialized='{kind}') }}}} {sql}"
+            for kind, sql in queries.items()
+        }
+        write_project(self.folder / "transform", files, json.dumps(self.warehouse.target(self.schema)))
+
     def build(self, *models, flags=""):
         """Run dbt under Dagster, save the run's log, and return the names of the models that were materialized."""
         job = runpy.run_path(str(self._file))["defs"].resolve_implicit_global_asset_job_def()
         selection = list(map(dg.AssetKey, models)) or None
         result = job.execute_in_process(
-            asset_selection=selection, tags={"flags": flags}, raise_on_error=False
+            asset_selection=selection, tags={"flags": flags}, instance=self.instance, raise_on_error=False
         )
         self.log = "".join(self._capsys.readouterr())
         assert MARK not in self.log
@@ -161,8 +170,8 @@ def warehouse(tmp_path):
 @pytest.fixture
 def clinic(warehouse, monkeypatch, capsys):
     use_forked_dbt(monkeypatch)
-    with run_study_harness() as harness:
-        yield Clinic(harness, warehouse, capsys)
+    with run_study_harness() as harness, dg.DagsterInstance.ephemeral() as instance:
+        yield Clinic(harness, warehouse, instance, capsys)
 
 
 def test_agents_models_need_review_and_agents_read_only_recorded_rows(clinic):
@@ -267,6 +276,45 @@ def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(c
         assert has_older_rows == (model == "out_incremental")
         node.comity("lineage", "export", model, "--out", bundle := harness.place / model)
         run_comity("verify", bundle, "--roots", node.home / "roots.toml", status=0)
+
+
+def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
+    harness, node = clinic.harness, clinic.node
+    policy = build_policy_toml(
+        {"*/out_table": "outgoing", "*/**": "internal"},
+        more='[column_classes.internal]\npersonal = ["name"]\n',
+    )
+    rule = """
+    @id("no-personal") @mode("restrict") @reason("personal")
+    forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+    when { resource.column_class == "personal" };
+    """
+    harness.create_coalition("home", [node], policy, rule)
+    wards = "select id, ward as label from {{ ref('people') }}"
+    clinic.edit_exports(
+        incremental=wards,
+        view="select * from {{ ref('out_incremental') }}",
+        table="select * from {{ ref('out_view') }}",
+    )
+    assert clinic.build() == [*EXPORTS, "people"], clinic.log
+    backup = back_up_node(node)
+    clinic.edit_exports(incremental=wards.replace("ward", "name"))
+    assert clinic.build("out_incremental") == ["out_incremental"], clinic.log
+    restore_node(harness, node, backup)
+    node.comity("node", "restore", "--confirm")
+
+    for reader in ("out_view", "out_table"):
+        assert clinic.build(reader) == []
+        assert "out_incremental was materialized after the node's backup" in clinic.log
+    clinic.edit_exports(incremental=wards)
+    assert clinic.build(*EXPORTS) == []
+    assert "doesn't know the classes of those rows" in clinic.log
+
+    # `people` was last built before the backup, so its record is still valid.
+    assert clinic.build("out_incremental", flags="--full-refresh") == ["out_incremental"], clinic.log
+    assert clinic.build(*EXPORTS[1:]) == EXPORTS[1:], clinic.log
+    assert clinic.read_exports()["out_table"] == [(1, "north"), (2, "north")]
+    assert clinic.build("out_incremental") == ["out_incremental"], clinic.log
 
 
 @pytest.mark.xdist_group("dbt-combinations")

@@ -1,0 +1,123 @@
+"""Uses Dagster's event log to find the writes whose records the node lost in a restore.
+
+A restored node treats an older version as the latest one. A content hash reveals the difference, but a step that
+compares no hash would inherit the older version's classes and list that version in its lineage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import trace_view_sources
+from comity.dagster_bridge.introspection.column_facts import may_retain_older_rows
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.node.client import CodedReason, NodeError
+from comity.node.client.step_schemas import UNKNOWN_RECORDS_MAX
+from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+
+RECORD: Final = "comity/record"
+"""Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
+partitions."""
+CLOCK_SKEW_S: Final = 600
+"""The allowance for the difference between the clocks of Dagster and the node."""
+_CODE_VERSION_TAG: Final = "dagster/code_version"
+
+
+class LostWrites:
+    """The materializations between a backup and its restore for which the node has no record."""
+
+    def __init__(self, step: StepLifecycle, context: StepExecutionContext) -> None:
+        graph = context.job_def.asset_layer.asset_graph
+        self._step, self._instance = step, context.instance
+        self._graph = getattr(graph, "source_asset_graph", graph)
+        self._by_asset: dict[dg.AssetKey, list[dg.EventLogRecord]] = {}
+
+    def require_recorded_input(self, key: dg.AssetKey, name: str, partitions: Collection[str]) -> None:
+        """Raise `ReadRefused` if the latest write to an input, or to a source of that view, was lost.
+
+        An input whose content hash the step has compared is accepted, because its data matches the restored record.
+        """
+        step, label = self._step, next(self._iter_lost_versions(key, partitions), "")
+        is_hashed = (
+            (name, partition) in step.reads and step.fetch_recorded_media_type(name, partition)
+            for partition in partitions
+        )
+        if label and not all(is_hashed):
+            text = (
+                f"{label} was materialized after the node's backup, and the restored node has no record of that"
+                f" version. Materialize {label} again, and then any views of it."
+            )
+            raise ReadRefused(text, [CodedReason("content_changed", message=text)], step.response)
+
+    def has_rows_from_other_sql(self, key: dg.AssetKey) -> bool:
+        """Check whether a dbt model may retain rows that a lost build derived with different SQL than today's.
+
+        If the SQL is the same, the next build assigns the same classes as the lost one, so the rows can remain.
+        """
+        if not may_retain_older_rows(self._graph.get(key).metadata):
+            return False
+        events = self._list_events(key)
+        if not events or not self._is_latest(key, events[-1], ""):
+            return False
+        return any(
+            (event.asset_materialization.tags or {}).get(_CODE_VERSION_TAG) != version
+            for model in self._graph.get_ancestor_asset_keys(key, include_self=True)
+            for event in self._list_events(model)
+            if event.asset_materialization and (version := self._graph.get(model).code_version)
+        )
+
+    def _iter_lost_versions(self, key: dg.AssetKey, partitions: Collection[str]) -> Iterator[str]:
+        """Yield a label for each lost version that a reader of these partitions would get."""
+        for source in (*sorted(trace_view_sources(self._graph, key)[1]), key):
+            latest = {event.partition_key or "": event for event in self._list_events(source)}
+            for partition, event in latest.items():
+                if (source != key or partition in partitions) and self._is_latest(source, event, partition):
+                    yield source.to_user_string() + (f" (partition {partition})" if partition else "")
+
+    def _is_latest(self, key: dg.AssetKey, event: dg.EventLogRecord, partition: str) -> bool:
+        later = dg.AssetRecordsFilter(
+            key, asset_partitions=[partition] if partition else None, after_storage_id=event.storage_id
+        )
+        return not self._instance.fetch_materializations(later, limit=1).records
+
+    def _list_events(self, key: dg.AssetKey) -> list[dg.EventLogRecord]:
+        """List an asset's lost materializations, oldest first."""
+        if key not in self._by_asset:
+            periods = self._step.response.restore_periods
+            events = (event for period in periods for event in self._iter_lost_events(key, *period))
+            self._by_asset[key] = sorted(events, key=lambda event: event.storage_id)
+        return self._by_asset[key]
+
+    def _iter_lost_events(self, key: dg.AssetKey, backup: int, restore: int) -> Iterator[dg.EventLogRecord]:
+        period = dg.AssetRecordsFilter(
+            key, after_timestamp=float(backup - CLOCK_SKEW_S), before_timestamp=float(restore + CLOCK_SKEW_S)
+        )
+        # Only the project's own steps are expected to have records.
+        expects_record = self._graph.has(key) and self._graph.get(key).is_materializable
+        cursor, has_more = None, True
+        while has_more:
+            events, cursor, has_more = self._instance.fetch_materializations(
+                period, UNKNOWN_RECORDS_MAX, cursor
+            )
+            ids = [_get_record_id(event) for event in events]
+            try:
+                unknown = set(
+                    self._step.client.list_unknown_records([*filter(None, ids)]) if any(ids) else ()
+                )
+            except NodeError as exc:
+                raise translate_node_error(ReadRefused, f"Cannot verify {key.to_user_string()}", exc) from exc
+            for event, record in zip(events, ids, strict=True):
+                # A write in audit mode has no record, and the node may have lost the record of audit mode itself.
+                is_unrecorded = expects_record and not record and backup < int(event.timestamp) <= restore
+                if record in unknown or is_unrecorded:
+                    yield event
+
+
+def _get_record_id(event: dg.EventLogRecord) -> str:
+    entry = event.asset_materialization.metadata.get(RECORD) if event.asset_materialization else None
+    value: Any = entry.value if entry is not None else ""
+    return str(value.get(event.partition_key or "", "") if isinstance(entry, dg.JsonMetadataValue) else value)
