@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import uuid
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,6 +33,7 @@ from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.selection import ProjectError, iter_asset_selections
+from comity.dagster_bridge.projects.upstream_classes import trace_upstream_classes
 from comity.node.client import NodeClient, OutputSpec, PermittedOutput, ReadRequest, StepRequest, StepResponse
 from comity.node.client.step_schemas import ColumnAnnotationSpec, StepOutcome
 from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, SkippedAsset
@@ -59,8 +61,10 @@ from comity.steps.tables.formats import UnhashableError, UnwritableError, plural
 
 REASON_CHARS_MAX: Final = 300
 """The maximum length of a reason that comes from an error in the project's own code."""
+CLASSIFIED_COLUMNS_MAX: Final = 5_000
+"""The number of classified columns at which a new intent is started, to stay well within the size limit of a record."""
 _KEEPS_LINEAGE: Final = (
-    "It already has lineage, which adopting it would discard. If its data has changed, materialize it again."
+    "Adopting it would discard its lineage. If it has changed or been in audit mode, materialize it again."
 )
 
 
@@ -87,6 +91,7 @@ class _ExistingVersion:
     asset: str
     partition: str
     content: MeasuredVersion
+    key: dg.AssetKey | None = None
     notes: Sequence[ColumnAnnotationSpec] = ()
     lake: LakePartition | None = None
     table: DeclaredTable | None = None
@@ -153,6 +158,24 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         raise ProjectError(
             f"Cannot adopt {len(versions):,} versions at once. Select at most {INTENT_PARTITIONS_MAX:,}."
         )
+    versions, derived = _add_upstream_classes(definitions, client, versions)
+    _request_and_record(adoption, definitions, root, client, versions, report, say)
+    if names := sorted(derived.intersection(entry["asset"] for entry in report["adopted"])):
+        report["downstream_of_classified"] = names
+    return report
+
+
+def _request_and_record(
+    adoption: AdoptionOptions,
+    definitions: dg.Definitions,
+    root: Path,
+    client: RetryingClient,
+    versions: Sequence[_ExistingVersion],
+    report: AdoptionReport,
+    say: Callable[[str], None],
+) -> None:
+    """Request permits, record the versions that they allow, and add the results to `report`."""
+    options = find_gate_options(definitions)
     code = options.code if options is not None else measure_code(root)
     base_request = StepRequest(
         orchestrator="comity",
@@ -173,7 +196,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
 
     outcomes: set[StepOutcome] = set()
     hints = collect_export_hints(definitions)
-    for purpose, group in _group_by_purpose(versions, adoption, options).items():
+    for purpose, group in _iter_batches(versions, adoption, options):
         outputs = [
             replace(out, has_reader=hints.has_reader(out.asset))
             for out in map(_ExistingVersion.to_output_spec, group)
@@ -194,7 +217,6 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     elif outcomes:
         # Report mixed outcomes as if they came from a single, partially permitted intent.
         report["outcome"] = "restrict" if outcomes.intersection(PERMITTED_OUTCOMES) else "defer"
-    return report
 
 
 def _is_already_recorded(client: NodeClient, version: _ExistingVersion) -> bool:
@@ -209,15 +231,24 @@ def _is_already_recorded(client: NodeClient, version: _ExistingVersion) -> bool:
     return is_current and (response.bound or content is UNBOUND)
 
 
-def _group_by_purpose(
+def _iter_batches(
     versions: Iterable[_ExistingVersion], adoption: AdoptionOptions, options: GateOptions | None
-) -> dict[str, list[_ExistingVersion]]:
-    """Group versions by the purpose of their assets, because an intent can have only one purpose."""
+) -> Iterator[tuple[str, list[_ExistingVersion]]]:
+    """Yield the purpose and versions of each intent to submit. An intent has one purpose and a limited size."""
     groups: dict[str, list[_ExistingVersion]] = {}
     for version in versions:
         purpose = options.purpose.resolve([version.asset]) if options is not None else ""
         groups.setdefault(adoption.purpose or purpose, []).append(version)
-    return groups
+    for purpose, group in groups.items():
+        batch, total = list[_ExistingVersion](), 0
+        for version in group:
+            count = sum(bool(note.classes) for note in version.notes)
+            if batch and total + count > CLASSIFIED_COLUMNS_MAX:
+                yield purpose, batch
+                batch, total = [], 0
+            batch.append(version)
+            total += count
+        yield purpose, batch
 
 
 def _iter_candidates(
@@ -277,22 +308,47 @@ def _iter_candidates(
                     yield candidate
                     continue
                 is_opaque = candidate.content is UNBOUND and table is None and candidate.lake is None
-                is_protected = not node.is_external and (is_opaque or is_view)
-                if is_protected and _has_unmatched_record(client, candidate):
+                if not node.is_external and _must_keep_record(
+                    client, candidate, is_uninspected=is_opaque or is_view
+                ):
                     skipped += 1
                 else:
-                    yield replace(candidate, notes=notes, table=table)
+                    yield replace(candidate, key=key, notes=notes, table=table)
             if skipped:
                 yield SkippedAsset(asset=display_name, partitions=skipped, why=_KEEPS_LINEAGE)
 
 
-def _has_unmatched_record(client: NodeClient, version: _ExistingVersion) -> bool:
-    """Check whether a version has a valid record that can't be shown to match its current content."""
+def _must_keep_record(client: NodeClient, version: _ExistingVersion, *, is_uninspected: bool) -> bool:
+    """Check whether adopting a version would replace a valid record with one that protects the data less.
+
+    `is_uninspected` is true for a view, and for data that Comity can't read.
+    """
     content = version.content
     response = client.verify_input(
         ReadRequest("", version.asset, content.digest, content.size, version.partition)
     )
-    return any(cause.code == "content_changed" for cause in response.causes)
+    is_unmatched = any(cause.code == "content_changed" for cause in response.causes)
+    return is_unmatched and (is_uninspected or response.needs_rebuild)
+
+
+def _add_upstream_classes(
+    definitions: dg.Definitions,
+    client: NodeClient,
+    versions: Sequence[_ExistingVersion],
+) -> tuple[list[_ExistingVersion], set[str]]:
+    """Add inherited classes to the versions, and also return the assets that are downstream of classified columns."""
+    columns = defaultdict[dg.AssetKey, set[str]](set)
+    for version in versions:
+        if version.key is not None:
+            columns[version.key].update(version.content.columns)
+    traced = trace_upstream_classes(definitions.resolve_asset_graph(), client, columns)
+    annotated, derived = list[_ExistingVersion](), set[str]()
+    for version in versions:
+        upstream = traced.get(version.key) if version.key is not None else None
+        annotated.append(replace(version, notes=upstream.notes) if upstream else version)
+        if upstream and upstream.has_classified_source:
+            derived.add(version.asset)
+    return annotated, derived
 
 
 def _fetch_recorded_media_type(client: NodeClient, asset: str, partition: str) -> str:

@@ -752,8 +752,9 @@ class GovernedStep(StepLifecycle):
         if names:
             raise ReadRefused(
                 f"Step {self.name} can't verify {', '.join(names)}, which may have been overwritten in audit"
-                " mode. End audit mode for each of these assets, and then rematerialize it. For an external"
-                " asset, run `comity adopt` instead.",
+                " mode. Once audit mode has ended, rematerialize each of these assets together with any upstream"
+                f" assets that were in audit mode. The selection {'*' + names[0]!r} includes everything upstream of"
+                " the first. For an external asset, run `comity adopt` instead.",
                 [CodedReason("content_changed", {"asset": name}) for name in names],
                 self.response,
             )

@@ -27,7 +27,12 @@ from comity.node.api.context import (
 )
 from comity.node.api.partner_shares import list_partner_assets
 from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
-from comity.node.client.column_schemas import ComparedColumns, ContactColumns
+from comity.node.client.column_schemas import (
+    ColumnClassesRequest,
+    ColumnClassesResponse,
+    ComparedColumns,
+    ContactColumns,
+)
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import (
     DeletionRequest,
@@ -68,6 +73,7 @@ from comity.node.client.step_schemas import (
     UnknownRecordsRequest,
 )
 from comity.node.derived_state import published_assets
+from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
 from comity.node.derived_state.shares import list_sharing_coalitions
@@ -220,6 +226,13 @@ async def report_returned_columns(at: NodeContextParam, body: ReturnedColumns) -
     """Report the columns that a step returned for an export."""
     await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
     return await at.call_and_respond(record_returned_columns, at.core, body)
+
+
+@routes.post("/column-classes", ColumnClassesResponse)
+async def look_up_column_classes(at: NodeContextParam, body: ColumnClassesRequest) -> Response:
+    """Look up the classes of an asset's columns."""
+    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    return await at.call_and_respond(find_column_classes, at.core, body)
 
 
 @routes.post("/reads", ReadResponse)

@@ -95,6 +95,26 @@ class ComparedColumns:
 
 
 @dataclass(frozen=True, slots=True)
+class ColumnClassesRequest:
+    """A request for the classes of an asset's columns."""
+
+    asset: str
+    columns: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnClassesResponse:
+    """The classes of an asset's columns, keyed by column name. It may include columns that weren't requested."""
+
+    assigned: dict[str, list[str]]
+    """The classes that the active policies assign."""
+    recorded: dict[str, list[str]]
+    """The classes that the columns have in the asset's latest versions."""
+    plain: list[str]
+    """The columns that every policy for the asset lists as `plain`, so that they inherit no class."""
+
+
+@dataclass(frozen=True, slots=True)
 class ContactColumns:
     """The columns of an output in audit mode whose values look like contact or account data."""
 

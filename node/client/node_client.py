@@ -50,7 +50,12 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
 if TYPE_CHECKING:
     from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
-    from comity.node.client.column_schemas import ComparedColumns, ContactColumns
+    from comity.node.client.column_schemas import (
+        ColumnClassesRequest,
+        ColumnClassesResponse,
+        ComparedColumns,
+        ContactColumns,
+    )
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
     from comity.node.client.export_schemas import ExportsResponse, ReturnedColumns
@@ -332,6 +337,12 @@ class NodeClient:
         from comity.node.client.step_schemas import ReadResponse
 
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
+
+    def find_column_classes(self, form: ColumnClassesRequest) -> ColumnClassesResponse:
+        """Look up the classes of an asset's columns in the active policies and in its latest records."""
+        from comity.node.client.column_schemas import ColumnClassesResponse
+
+        return self._post("/v1/column-classes", form, ColumnClassesResponse)
 
     def list_unknown_records(self, records: list[str]) -> list[str]:
         """Return the IDs in `records` that the node doesn't store, for example because it was restored."""

@@ -606,6 +606,10 @@ class ReadResponse:
     """
     needs_adoption: bool = False
     """Whether the version was adopted before a period of audit mode, so that `comity adopt` should record it again."""
+    needs_rebuild: bool = False
+    """Whether the rejected data replaced, possibly in audit mode, a version that a step derived from governed inputs.
+    `comity adopt` must then skip the data, because it may contain what those inputs' rules withheld.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -428,8 +428,8 @@ class AdoptionReport(TypedDict):
     outcome: StepOutcome
     """The decision; `ungoverned` if there was nothing to decide."""
     intent: str
-    """The ID of the intent that lists everything that was adopted. Assets with different purposes get separate intents,
-    and this is the last one.
+    """The ID of the intent that lists everything that was adopted. Assets with different purposes, or with thousands of
+    classified columns, get separate intents, and this is the last one.
     """
     adopted: list[AdoptedAsset]
     """The assets that were adopted."""
@@ -441,6 +441,8 @@ class AdoptionReport(TypedDict):
     """Why the outcome is not `execute`."""
     needs: list[ReasonEntry]
     """If the outcome is `defer`, the requirements that would help unblock it."""
+    downstream_of_classified: NotRequired[list[str]]
+    """The adopted assets that are downstream of classified columns, and may contain renamed copies without a class."""
 
 
 class AssetUse(TypedDict):

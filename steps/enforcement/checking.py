@@ -199,7 +199,7 @@ def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOu
     if permitted.mode == "restrict" and not result.names:
         allowed_text = (
             "some of the data"
-            if permitted.all_columns
+            if permitted.all_columns or (permitted.withheld_keys and not permitted.columns)
             else f"the columns {', '.join(permitted.columns) or '(none)'}"
         )
         raise build_unwritable_error(

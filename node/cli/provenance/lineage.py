@@ -232,7 +232,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
     if workload := version.get("workload"):
         out.print(f"{indent}  {workload['message']}")
     if version.get("adopted") and "foreign" not in version:
-        out.print(f"{indent}  the data existed before it was governed, so its origin is unknown")
+        out.print(f"{indent}  Comity did not observe how the data was written, so its origin is unknown")
     voters = ", ".join(version.get("voters", [])) or "unknown"
     out.print(
         f"{indent}  {version.get('mode', 'permitted')}: permit {shorten_id(version['permit'])}, voted on by"

@@ -20,6 +20,7 @@ from comity.node.cli.terminal.options import (
     declare_option,
 )
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_to_stderr
+from comity.node.client.problems import format_truncated_list
 from comity.node.messages.escaping import escape_inline
 from comity.protocol.errors import ConfigError
 
@@ -69,7 +70,7 @@ def adopt(
     Run this command once in a project that already had data before you enabled Comity. It registers the
     project's tables, their partitions, and the external assets that the project reads. The command describes
     their current contents in one signed statement, which the members vote on as they would on a step. No data
-    is modified or rematerialized, and versions that already have lineage are left unchanged.
+    is modified or rematerialized, and data that still matches its record is not adopted again.
 
     Set DAGSTER_HOME to the same value that your runs use, so that Comity can find the existing partitions.
     """
@@ -131,3 +132,10 @@ def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
     print_table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
     if report["known"]:
         out.print(f"{format_count(report['known'], 'version')} already had lineage.")
+    if derived := report.get("downstream_of_classified"):
+        out.print(
+            f"Warning: These adopted assets are downstream of classified columns: {format_truncated_list(derived)}."
+            " Their columns inherited classes by name and through dbt's SQL or Dagster's column lineage. A column"
+            " that Python code or a macro renamed has no class, so an export without an allowlist would include it."
+            " Classify any such column in the policy, or materialize these assets again."
+        )

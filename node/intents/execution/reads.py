@@ -89,7 +89,9 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
     responses = list(_verify_bytes(grant, request, digest, sidecar_version))
     changed = sorted(set(iter_changed_view_sources(core, request, versions))) if request.views else []
     if refusal := next((response for response in responses if not response.admitted), None):
-        return replace(refusal, changed_sources=changed)
+        is_derived = any(version.body.inputs for _, version in versions)
+        needs_rebuild = not request.intent and is_derived and was_in_audit_mode(*versions[0])
+        return replace(refusal, changed_sources=changed, needs_rebuild=needs_rebuild)
     if not responses[0].bound and was_in_audit_mode(*versions[0]):
         message = (
             f"{asset} may have been overwritten in audit mode since its latest record, which has no content"

@@ -44,7 +44,7 @@ from comity.node.client import (
     WorkerAccess,
     read_worker_access,
 )
-from comity.node.client.column_schemas import ContactColumns
+from comity.node.client.column_schemas import ColumnClassesRequest, ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
@@ -168,6 +168,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         ),
         "/v1/steps/{intent}/columns": lambda its: its.get_compared_columns(intent),
         "/v1/contact-columns": lambda its: its.report_contact_columns(ContactColumns("plain/b", {})),
+        "/v1/column-classes": lambda its: its.find_column_classes(ColumnClassesRequest("plain/b", [])),
         "/v1/returned-columns": lambda its: its.report_returned_columns(ReturnedColumns("plain/b", [])),
         "/v1/failures": lambda its: its.report_failure(FailureRequest(intent, "run-1")),
         "/v1/publications": lambda its: its.record_publication(

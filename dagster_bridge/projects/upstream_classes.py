@@ -1,0 +1,107 @@
+"""Propagates column classes through a project's asset graph, for the data that `comity adopt` records.
+
+An adopted version lists no inputs, so the voters have nothing to propagate classes from. Its intent instead states the
+classes that its columns would inherit by name, or through dbt's SQL or Dagster's column lineage.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, get_asset_id_from_graph
+from comity.dagster_bridge.introspection.column_facts import build_column_annotations
+from comity.dagster_bridge.introspection.internals import AssetGraph
+from comity.node.client import ColumnAnnotationSpec, NodeClient
+from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.protocol.decision_inputs.column_classes import PLAIN, compute_column_key, compute_matching_keys
+from comity.protocol.serialization.name_escaping import escape_column_name
+
+_ClassesByColumn: TypeAlias = defaultdict[str, set[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class UpstreamClasses:
+    """An asset's column annotations, including the inherited classes, and whether any upstream column has a class."""
+
+    notes: list[ColumnAnnotationSpec]
+    has_classified_source: bool
+
+
+def trace_upstream_classes(
+    graph: AssetGraph, client: NodeClient, columns: Mapping[dg.AssetKey, Collection[str]]
+) -> dict[dg.AssetKey, UpstreamClasses]:
+    """Return the classes of the given assets that have upstream assets, and of those upstream assets.
+
+    Args:
+        columns: the columns of each asset to adopt. If they are unknown, the collection is empty, and the asset is
+            assumed to have all of the classified columns of its sources.
+    """
+    keys = _list_with_ancestors(graph, [key for key in columns if graph.get(key).parent_keys])
+    declared = {key: build_column_annotations(graph.get(key).metadata) for key in keys}
+    passed_on: dict[dg.AssetKey, _ClassesByColumn] = {}
+    result: dict[dg.AssetKey, UpstreamClasses] = {}
+    for key in keys:
+        node, notes = graph.get(key), {note.name: note for note in declared[key]}
+        parents = [parent for parent in node.parent_keys if parent in passed_on]
+        known = set(columns.get(key, ()))
+        classes = _inherit_classes([passed_on[parent] for parent in parents], known, notes.values())
+        # A policy's wildcards can be matched only against names, so try those that the asset's readers use.
+        names = known or set(classes).union(
+            *(columns.get(child, ()) for child in node.child_keys),
+            *((note.name, *note.sources) for child in node.child_keys for note in declared.get(child, ())),
+        )
+        found = client.find_column_classes(
+            ColumnClassesRequest(get_asset_id_from_graph(graph, key), sorted(names - {ALL_COLUMNS}))
+        )
+        for name in classes.keys() - found.plain:
+            if missing := classes[name].difference(found.assigned.get(name, ())):
+                note = notes.get(name, ColumnAnnotationSpec(name))
+                notes[name] = ColumnAnnotationSpec(name, sorted(missing.union(note.classes)), note.sources)
+        # Pass on the classes of `plain` columns too. A policy lists a masked column as plain, but existing data may
+        # have been derived from it before it was masked.
+        for name, more in (*found.assigned.items(), *found.recorded.items()):
+            classes[name].update(more)
+        passed_on[key] = defaultdict(set, {name: labels for name, labels in classes.items() if labels})
+        result[key] = UpstreamClasses(
+            list(notes.values()),
+            any(passed_on[parent] or result[parent].has_classified_source for parent in parents),
+        )
+    return result
+
+
+def _list_with_ancestors(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> list[dg.AssetKey]:
+    """List assets and this organization's assets upstream of them, with sources before their readers."""
+    found, pending = set[dg.AssetKey](), list(keys)
+    while pending:
+        key = pending.pop()
+        if key not in found and graph.has(key) and ASSET_KEY not in graph.get(key).metadata:
+            found.add(key)
+            pending += graph.get(key).parent_keys
+    return [key for key in graph.toposorted_asset_keys if key in found]
+
+
+def _inherit_classes(
+    parents: Collection[_ClassesByColumn], columns: set[str], notes: Collection[ColumnAnnotationSpec]
+) -> _ClassesByColumn:
+    """Return the classes that an asset's columns get from its sources and from its own definition."""
+    by_key = defaultdict[bytes, set[str]](set)
+    for parent in parents:
+        for name, labels in parent.items():
+            by_key[compute_column_key(escape_column_name(name))] |= labels
+
+    def find_classes(source: str) -> set[str]:
+        keys = by_key if source == ALL_COLUMNS else compute_matching_keys(escape_column_name(source))
+        return {label for key in keys for label in by_key.get(key, ())}
+
+    classes: _ClassesByColumn = defaultdict(set)
+    for name in columns or set[str]().union(*parents):
+        classes[name] = find_classes(name)
+    for note in notes:
+        classes[note.name].update(set(note.classes) - {PLAIN}, *map(find_classes, note.sources))
+    return classes

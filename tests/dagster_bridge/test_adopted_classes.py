@@ -1,0 +1,119 @@
+"""Tests that adopting an asset doesn't strip the classes that its columns have upstream."""
+
+import runpy
+import sys
+
+import dagster as dg
+import pytest
+
+from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
+from dagster_runs import get_step_failure
+from study_coalitions import NORTH, build_policy_toml, run_study_harness
+
+pytestmark = pytest.mark.slow
+
+PROJECT = """
+import dagster as dg
+import pandas as pd
+from comity.dagster_bridge import govern
+
+lineage = dg.TableColumnLineage({{"contact": [dg.TableColumnDep(dg.AssetKey("people"), "work_email")]}})
+
+@dg.asset
+def people():
+    return pd.DataFrame({{"id": [1, 2], "Diagnosis": ["zq-a", "zq-b"], "work_email": ["zq-c", "zq-d"]}})
+
+@dg.asset(metadata={{"dagster/column_lineage": lineage}})
+def renamed(people):
+    return people.rename(columns={{"work_email": "contact"}})
+
+@dg.asset
+def cleaned(renamed):
+    return renamed
+
+@dg.asset
+def export(cleaned):
+    return cleaned
+
+resources = {{"io_manager": dg.FilesystemIOManager(base_dir={folder!r})}}
+defs = govern(dg.Definitions([people, renamed, cleaned, export], resources=resources), home={home!r}, purpose="study")
+"""
+RULE = """
+@id("no-personal") @mode("restrict") @reason("personal")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when { resource.column_class == "personal" };
+"""
+
+
+class Project:
+    def __init__(self, harness, folder):
+        self.harness, self.node, self.file = harness, harness.member(NORTH), folder / "adopted_classes.py"
+        self.file.write_text(PROJECT.format(folder=str(folder / "data"), home=str(self.node.home)))
+
+    def create_coalition(self, **entries):
+        assets = {
+            "*/people": 'internal\ncolumn_classes = { personal = ["diagnosis", "*email"] }',
+            **{f"*/{name}": f"internal\n{entry}" for name, entry in entries.items()},
+            "*/export": "outgoing",
+            "*/**": "internal",
+        }
+        self.harness.create_coalition("home", [self.node], build_policy_toml(assets), RULE)
+
+    def run(self, *names):
+        self.defs = runpy.run_path(str(self.file))["defs"]
+        job = self.defs.resolve_implicit_global_asset_job_def()
+        return job.execute_in_process(
+            asset_selection=list(map(dg.AssetKey, names)) or None, raise_on_error=False
+        )
+
+    def adopt(self, selection):
+        return self.node.comity("adopt", selection, "--file", self.file)
+
+    def export_columns(self):
+        assert self.run("export").success
+        return list(self.defs.load_asset_value("export"))
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    # Importing the definitions changes both of these, so have them restored.
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setitem(sys.modules, "adopted_classes", None)
+    with run_study_harness() as harness:
+        yield Project(harness, tmp_path)
+
+
+@pytest.mark.parametrize("selection", ["*", "cleaned"])
+def test_adopted_columns_inherit_classes_by_name_and_lineage(project, selection):
+    project.create_coalition()
+    with ungoverned_tests():
+        assert project.run().success
+    report = project.adopt(selection)
+    assert "export" not in [entry["asset"] for entry in report["adopted"]]
+    assert report["downstream_of_classified"] == (["cleaned", "renamed"] if selection == "*" else ["cleaned"])
+    assert project.export_columns() == ["id"]
+
+
+def test_column_that_the_policy_lists_as_plain_inherits_no_class(project):
+    project.create_coalition(cleaned='columns = { id = "plain", Diagnosis = "personal", contact = "plain" }')
+    with ungoverned_tests():
+        assert project.run().success
+    project.adopt("*")
+    assert project.export_columns() == ["id", "contact"]
+
+
+def test_derived_asset_that_audit_mode_rebuilt_is_not_adopted(project):
+    # Without column lineage, only a governed step can tell that `contact` is a copy.
+    project.file.write_text(project.file.read_text().replace('"dagster/column_lineage": lineage', ""))
+    project.create_coalition(renamed='drop = ["Diagnosis", "contact"]')
+    assert project.run().success
+    project.node.comity("audit-mode", "start", "*/**")
+    assert project.run().success
+    project.node.comity("audit-mode", "end", "*/**")
+
+    assert project.adopt("*")["adopted"] == []
+    assert (
+        get_step_failure(project.run("export"), "export")[1]["comity/causes"][0]["code"] == "content_changed"
+    )
+    assert project.run("renamed", "cleaned").success
+    assert project.export_columns() == ["id"]
