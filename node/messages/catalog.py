@@ -58,7 +58,7 @@ class CatalogEntry:
 
     code: str
     family: Family
-    effect: Literal["", "refuses", "defers", "explains"] = ""
+    effect: Literal["", "refuses", "defers", "restricts", "explains"] = ""
     retryable: bool | None = None
     sentence: str = ""
     meaning: str
