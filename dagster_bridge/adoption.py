@@ -1,7 +1,7 @@
 """Implements `comity adopt`, which adds existing data to the lineage through an intent that the coalition votes on.
 
 No data is written or changed. The node records each asset's current content under an ordinary permit. The records list
-no inputs, because the origin of the data is unknown.
+no upstream assets, because the origin of the data is unknown.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ REASON_CHARS_MAX: Final = 300
 CLASSIFIED_COLUMNS_MAX: Final = 5_000
 """The number of classified columns at which a new intent is started, to stay well within the size limit of a record."""
 _KEEPS_LINEAGE: Final = (
-    "Adopting it would discard its lineage. If it has changed or been in audit mode, materialize it again."
+    "The asset already has a record, but Comity can't confirm that the data matches. If the asset has changed or"
+    " been in audit mode, materialize it again."
 )
 
 
@@ -158,7 +159,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         raise ProjectError(
             f"Cannot adopt {len(versions):,} versions at once. Select at most {INTENT_PARTITIONS_MAX:,}."
         )
-    versions, derived = _add_upstream_classes(definitions, client, versions)
+    versions, derived = _add_upstream_classes(definitions, client, versions, report)
     _request_and_record(adoption, definitions, root, client, versions, report, say)
     if names := sorted(derived.intersection(entry["asset"] for entry in report["adopted"])):
         report["downstream_of_classified"] = names
@@ -335,19 +336,35 @@ def _add_upstream_classes(
     definitions: dg.Definitions,
     client: NodeClient,
     versions: Sequence[_ExistingVersion],
+    report: AdoptionReport,
 ) -> tuple[list[_ExistingVersion], set[str]]:
-    """Add inherited classes to the versions, and also return the assets that are downstream of classified columns."""
-    columns = defaultdict[dg.AssetKey, set[str]](set)
+    """Add inherited classes to the versions, and also return the assets that are downstream of classified columns.
+
+    An asset whose classes can't be stated in an intent is omitted, and added to `report` as skipped.
+    """
+    by_key = defaultdict[dg.AssetKey, list[_ExistingVersion]](list)
     for version in versions:
         if version.key is not None:
-            columns[version.key].update(version.content.columns)
+            by_key[version.key].append(version)
+    columns = {
+        key: group[0].table.list_columns()
+        if group[0].table
+        else {name for version in group for name in version.content.columns}
+        for key, group in by_key.items()
+    }
     traced = trace_upstream_classes(definitions.resolve_asset_graph(), client, columns)
     annotated, derived = list[_ExistingVersion](), set[str]()
-    for version in versions:
-        upstream = traced.get(version.key) if version.key is not None else None
-        annotated.append(replace(version, notes=upstream.notes) if upstream else version)
-        if upstream and upstream.has_classified_source:
-            derived.add(version.asset)
+    for key, group in by_key.items():
+        if (upstream := traced.get(key)) is None:
+            annotated += group
+        elif upstream.problem:
+            report["left_out"].append(
+                SkippedAsset(asset=group[0].asset, partitions=len(group), why=upstream.problem)
+            )
+        else:
+            annotated += (replace(version, notes=upstream.notes) for version in group)
+            if upstream.has_classified_source:
+                derived.add(group[0].asset)
     return annotated, derived
 
 

@@ -23,7 +23,7 @@ from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, serialize_reasons
 from comity.dagster_bridge.gate.lake_tables import prepare_lake_outputs
-from comity.dagster_bridge.gate.lost_writes import LostWrites
+from comity.dagster_bridge.gate.lost_writes import REALM, LostWrites
 from comity.dagster_bridge.gate.output_stores import (
     UnhashedDataOptions,
     VerifyingIOManager,
@@ -93,8 +93,6 @@ PERMIT: Final = "comity/permit"
 """Materialization metadata. The ID of the permit."""
 INPUTS: Final = "comity/inputs"
 """Materialization metadata. The record of each verified input."""
-REALM: Final = "comity/realm"
-"""Materialization metadata. The preview that wrote the version. Production versions don't have this key."""
 WAY: Final = "comity/way"
 """Materialization metadata. The execution mode, if it is not `staged`."""
 WAYS: Final = "comity/ways"
@@ -738,7 +736,7 @@ class GovernedStep(StepLifecycle):
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore or `unbound_reads="allow"`."""
         return (
-            LostWrites(self, context)
+            LostWrites(self, context, self.may_govern)
             if self.response.restore_periods and self.unbound.reads != "allow"
             else None
         )
@@ -753,8 +751,8 @@ class GovernedStep(StepLifecycle):
             raise ReadRefused(
                 f"Step {self.name} can't verify {', '.join(names)}, which may have been overwritten in audit"
                 " mode. Once audit mode has ended, rematerialize each of these assets together with any upstream"
-                f" assets that were in audit mode. The selection {'*' + names[0]!r} includes everything upstream of"
-                " the first. For an external asset, run `comity adopt` instead.",
+                f" assets that were in audit mode. To select {names[0]} and everything upstream of it, use"
+                f" {'*' + names[0]!r}. For an external asset, run `comity adopt` instead.",
                 [CodedReason("content_changed", {"asset": name}) for name in names],
                 self.response,
             )

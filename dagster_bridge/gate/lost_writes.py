@@ -6,12 +6,12 @@ compares no hash would inherit the older version's classes and list that version
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import trace_view_sources
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph, trace_view_sources
 from comity.dagster_bridge.introspection.column_facts import may_retain_older_rows
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.node.client import CodedReason, NodeError
@@ -22,6 +22,8 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 RECORD: Final = "comity/record"
 """Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
 partitions."""
+REALM: Final = "comity/realm"
+"""Materialization metadata. The preview that wrote the version. Production versions don't have this key."""
 CLOCK_SKEW_S: Final = 600
 """The allowance for the difference between the clocks of Dagster and the node."""
 _CODE_VERSION_TAG: Final = "dagster/code_version"
@@ -30,9 +32,11 @@ _CODE_VERSION_TAG: Final = "dagster/code_version"
 class LostWrites:
     """The materializations between a backup and its restore for which the node has no record."""
 
-    def __init__(self, step: StepLifecycle, context: StepExecutionContext) -> None:
+    def __init__(
+        self, step: StepLifecycle, context: StepExecutionContext, may_govern: Callable[[frozenset[str]], bool]
+    ) -> None:
         graph = context.job_def.asset_layer.asset_graph
-        self._step, self._instance = step, context.instance
+        self._step, self._instance, self._may_govern = step, context.instance, may_govern
         self._graph = getattr(graph, "source_asset_graph", graph)
         self._by_asset: dict[dg.AssetKey, list[dg.EventLogRecord]] = {}
 
@@ -82,7 +86,16 @@ class LostWrites:
         later = dg.AssetRecordsFilter(
             key, asset_partitions=[partition] if partition else None, after_storage_id=event.storage_id
         )
-        return not self._instance.fetch_materializations(later, limit=1).records
+        return not any(self._iter_pages(later, 1))
+
+    def _iter_pages(self, selection: dg.AssetRecordsFilter, size: int) -> Iterator[list[dg.EventLogRecord]]:
+        """Yield pages of materializations, without those of previews and isolated runs that the step can't read."""
+        cursor, has_more = None, True
+        while has_more:
+            events, cursor, has_more = self._instance.fetch_materializations(selection, size, cursor)
+            yield [
+                event for event in events if _get_metadata(event, REALM) in ("", self._step.response.apart)
+            ]
 
     def _list_events(self, key: dg.AssetKey) -> list[dg.EventLogRecord]:
         """List an asset's lost materializations, oldest first."""
@@ -96,14 +109,13 @@ class LostWrites:
         period = dg.AssetRecordsFilter(
             key, after_timestamp=float(backup - CLOCK_SKEW_S), before_timestamp=float(restore + CLOCK_SKEW_S)
         )
-        # Only the project's own steps are expected to have records.
-        expects_record = self._graph.has(key) and self._graph.get(key).is_materializable
-        cursor, has_more = None, True
-        while has_more:
-            events, cursor, has_more = self._instance.fetch_materializations(
-                period, UNKNOWN_RECORDS_MAX, cursor
-            )
-            ids = [_get_record_id(event) for event in events]
+        expects_record = (
+            self._graph.has(key)
+            and self._graph.get(key).is_materializable
+            and self._may_govern(frozenset({get_asset_id_from_graph(self._graph, key)}))
+        )
+        for events in self._iter_pages(period, UNKNOWN_RECORDS_MAX):
+            ids = [_get_metadata(event, RECORD) for event in events]
             try:
                 unknown = set(
                     self._step.client.list_unknown_records([*filter(None, ids)]) if any(ids) else ()
@@ -117,7 +129,8 @@ class LostWrites:
                     yield event
 
 
-def _get_record_id(event: dg.EventLogRecord) -> str:
-    entry = event.asset_materialization.metadata.get(RECORD) if event.asset_materialization else None
+def _get_metadata(event: dg.EventLogRecord, name: str) -> str:
+    """Return a metadata value of the materialized partition, or an empty string if there is none."""
+    entry = event.asset_materialization.metadata.get(name) if event.asset_materialization else None
     value: Any = entry.value if entry is not None else ""
     return str(value.get(event.partition_key or "", "") if isinstance(entry, dg.JsonMetadataValue) else value)

@@ -13,13 +13,14 @@ from comity.dagster_bridge.introspection.asset_facts import get_partition_condit
 from comity.dagster_bridge.introspection.resources import bind_connection_resource
 from comity.dagster_bridge.introspection.return_types import iter_asset_producers
 from comity.node.client import PermittedOutput
+from comity.protocol.errors import ConfigError
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
 from comity.steps.engines.contents import measure_for_verification
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.reading import is_table_media_type
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.engines.table import Table
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,16 @@ class DeclaredTable:
             with contextlib.suppress(EngineFailedError), self.open_partition() as (target, _):
                 return target.get_dataset() is not None
         return write_kind is not None
+
+    def list_columns(self) -> list[str]:
+        """Return the table's column names, or an empty list if the table can't be read."""
+        with (
+            contextlib.suppress(FileError, ConfigError),
+            self.open_partition() as (target, _),
+            target.engine.open_read_transaction(f"Cannot inspect {target}"),
+        ):
+            return list(target.engine.get_column_types(target.sql))
+        return []
 
     def probe_partition(
         self, get_recorded_media_type: Callable[[str], str], partition: str

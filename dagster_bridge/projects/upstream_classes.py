@@ -1,6 +1,6 @@
 """Propagates column classes through a project's asset graph, for the data that `comity adopt` records.
 
-An adopted version lists no inputs, so the voters have nothing to propagate classes from. Its intent instead states the
+An adopted version lists no upstream assets, so the voters can't propagate their classes. Its intent instead states the
 classes that its columns would inherit by name, or through dbt's SQL or Dagster's column lineage.
 """
 
@@ -19,7 +19,13 @@ from comity.dagster_bridge.introspection.internals import AssetGraph
 from comity.node.client import ColumnAnnotationSpec, NodeClient
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.protocol.decision_inputs.column_classes import PLAIN, compute_column_key, compute_matching_keys
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    WILDCARD,
+    compute_column_key,
+    compute_matching_keys,
+    compute_policy_column_key,
+)
 from comity.protocol.serialization.name_escaping import escape_column_name
 
 _ClassesByColumn: TypeAlias = defaultdict[str, set[str]]
@@ -31,6 +37,8 @@ class UpstreamClasses:
 
     notes: list[ColumnAnnotationSpec]
     has_classified_source: bool
+    problem: str
+    """Why an intent can't state the inherited classes, or an empty string if it can."""
 
 
 def trace_upstream_classes(
@@ -42,36 +50,35 @@ def trace_upstream_classes(
         columns: the columns of each asset to adopt. If they are unknown, the collection is empty, and the asset is
             assumed to have all of the classified columns of its sources.
     """
-    keys = _list_with_ancestors(graph, [key for key in columns if graph.get(key).parent_keys])
-    declared = {key: build_column_annotations(graph.get(key).metadata) for key in keys}
     passed_on: dict[dg.AssetKey, _ClassesByColumn] = {}
     result: dict[dg.AssetKey, UpstreamClasses] = {}
-    for key in keys:
-        node, notes = graph.get(key), {note.name: note for note in declared[key]}
+    for key in _list_with_ancestors(graph, [key for key in columns if graph.get(key).parent_keys]):
+        node, known = graph.get(key), set(columns.get(key, ()))
+        notes = {note.name: note for note in build_column_annotations(node.metadata)}
         parents = [parent for parent in node.parent_keys if parent in passed_on]
-        known = set(columns.get(key, ()))
         classes = _inherit_classes([passed_on[parent] for parent in parents], known, notes.values())
-        # A policy's wildcards can be matched only against names, so try those that the asset's readers use.
-        names = known or set(classes).union(
-            *(columns.get(child, ()) for child in node.child_keys),
-            *((note.name, *note.sources) for child in node.child_keys for note in declared.get(child, ())),
-        )
-        found = client.find_column_classes(
-            ColumnClassesRequest(get_asset_id_from_graph(graph, key), sorted(names - {ALL_COLUMNS}))
-        )
-        for name in classes.keys() - found.plain:
-            if missing := classes[name].difference(found.assigned.get(name, ())):
-                note = notes.get(name, ColumnAnnotationSpec(name))
+        names = sorted(name for name in classes if name in known or not name.startswith(WILDCARD))
+        found = client.find_column_classes(ColumnClassesRequest(get_asset_id_from_graph(graph, key), names))
+        problem = ""
+        for name in sorted(classes.keys() - found.plain):
+            note = notes.get(name, ColumnAnnotationSpec(name))
+            if missing := classes[name].difference(found.assigned.get(name, ()), note.classes):
                 notes[name] = ColumnAnnotationSpec(name, sorted(missing.union(note.classes)), note.sources)
+                if found.must_hide_sources or (not known and name.startswith(WILDCARD)):
+                    problem = (
+                        f"It may contain {name}, which has the class {min(missing)} upstream. Either assign that"
+                        " class in each policy's entry for this asset, or materialize the asset again."
+                    )
         # Pass on the classes of `plain` columns too. A policy lists a masked column as plain, but existing data may
         # have been derived from it before it was masked.
-        for name, more in (*found.assigned.items(), *found.recorded.items()):
-            classes[name].update(more)
+        for name, more in found.classes.items():
+            if not known or name in known or not name.startswith(WILDCARD):
+                classes[name].update(more)
         passed_on[key] = defaultdict(set, {name: labels for name, labels in classes.items() if labels})
-        result[key] = UpstreamClasses(
-            list(notes.values()),
-            any(passed_on[parent] or result[parent].has_classified_source for parent in parents),
+        has_classified_source = any(
+            passed_on[parent] or result[parent].has_classified_source for parent in parents
         )
+        result[key] = UpstreamClasses(list(notes.values()), has_classified_source, problem)
     return result
 
 
@@ -94,6 +101,8 @@ def _inherit_classes(
     for parent in parents:
         for name, labels in parent.items():
             by_key[compute_column_key(escape_column_name(name))] |= labels
+            if name.startswith(WILDCARD):
+                by_key[compute_policy_column_key(name)] |= labels
 
     def find_classes(source: str) -> set[str]:
         keys = by_key if source == ALL_COLUMNS else compute_matching_keys(escape_column_name(source))

@@ -104,14 +104,16 @@ class ColumnClassesRequest:
 
 @dataclass(frozen=True, slots=True)
 class ColumnClassesResponse:
-    """The classes of an asset's columns, keyed by column name. It may include columns that weren't requested."""
+    """The classes of an asset's columns, keyed by column name or by a policy's wildcard, such as `*email`."""
 
+    classes: dict[str, list[str]]
+    """The classes from any active policy and from the asset's latest versions, even for unrequested columns."""
     assigned: dict[str, list[str]]
-    """The classes that the active policies assign."""
-    recorded: dict[str, list[str]]
-    """The classes that the columns have in the asset's latest versions."""
+    """The classes that every coalition that governs the asset assigns in its policies."""
     plain: list[str]
     """The columns that every policy for the asset lists as `plain`, so that they inherit no class."""
+    must_hide_sources: bool
+    """Whether the asset's intents go to partners, who must not learn column names from the node's other coalitions."""
 
 
 @dataclass(frozen=True, slots=True)

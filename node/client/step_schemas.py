@@ -560,8 +560,8 @@ class ReadRequest:
     `changed_sources`.
     """
     view_sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """The assets that each of the `views` reads directly. The node needs these for adopted views, whose records list no
-    inputs.
+    """The assets that each of the `views` reads directly. The node needs these for adopted views, whose records omit
+    them.
     """
 
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections.abc import Iterable, Mapping
 
-from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.attestation.evaluation.inherited_classes import Label, get_column_labels
 from comity.node.client.column_schemas import ColumnClassesRequest, ColumnClassesResponse
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD
+from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
@@ -21,7 +21,8 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
     if len(request.columns) > COLUMNS_MAX:
         raise RequestRefusedError("form_invalid", f"Specify at most {COLUMNS_MAX:,} columns.", 422)
     asset, requested = resolve_asset_id(core, request.asset), set(map(escape_column_name, request.columns))
-    assigned, recorded = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    by_coalition: list[set[tuple[str, str]]] = []
+    recorded, has_partners = set[tuple[str, str]](), False
     plain_by_policy: list[set[str]] = []
     for coalition in core.coalitions.list_active_cores():
         governance = require_governance(coalition)
@@ -32,22 +33,32 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
             if version.header.governance
         }
         for entries, columns in states:
-            for name, labels in get_column_labels(governance, entries, columns or requested, asset).items():
-                recorded[name].update(label for label, _ in labels)
-        for name, labels in get_column_labels(governance, (), requested, asset).items():
-            assigned[name].update(label for label, _ in labels)
+            recorded |= _flatten(get_column_labels(governance, entries, columns or requested, asset))
+        if not governance.is_governed(asset):
+            continue
+        has_partners |= not coalition.is_sole_member
+        assigned = _flatten(get_column_labels(governance, (), requested, asset))
         for rule in governance.list_asset_rules(asset):
             plain_by_policy.append({column.name for column in rule.columns if column.column_class == PLAIN})
-            for column in rule.list_column_classes():
-                if column.column_class != PLAIN and not column.name.startswith(WILDCARD):
-                    assigned[column.name].add(column.column_class)
+            assigned.update((column.name, column.column_class) for column in rule.list_column_classes())
+        by_coalition.append(assigned)
     plain = set[str]().union(*plain_by_policy).intersection(*plain_by_policy)
+    anywhere = set[tuple[str, str]]().union(*by_coalition)
     return ColumnClassesResponse(
-        assigned={
-            unescape_column_name(name): sorted(classes) for name, classes in assigned.items() if classes
-        },
-        recorded={
-            unescape_column_name(name): sorted(classes) for name, classes in recorded.items() if classes
-        },
+        classes=_group_by_column(anywhere | recorded),
+        assigned=_group_by_column(anywhere.intersection(*by_coalition)),
         plain=sorted(map(unescape_column_name, plain)),
+        must_hide_sources=has_partners and core.coalitions.has_multiple,
     )
+
+
+def _flatten(labels: Mapping[str, Iterable[Label]]) -> set[tuple[str, str]]:
+    return {(name, column_class) for name in labels for column_class, _ in labels[name]}
+
+
+def _group_by_column(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    classes: dict[str, list[str]] = {}
+    for name, column_class in sorted(pairs):
+        if column_class != PLAIN:
+            classes.setdefault(unescape_column_name(name), []).append(column_class)
+    return classes

@@ -109,6 +109,21 @@ def is_adopted(core: CoalitionCore, version: MaterializationRecord) -> bool:
     return get_producing_run(core, version).is_adoption
 
 
+def find_original_version(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> VerifiedRecord[MaterializationRecord]:
+    """Follow adoptions back to the version that a step wrote, or else to the asset's first adoption.
+
+    An adoption's only inputs are the versions that it replaces.
+    """
+    while is_adopted(core, version.body) and version.body.previous is not None:
+        replaced = core.record_set.get(version.body.previous, MaterializationRecord)
+        if replaced is None:
+            break
+        version = replaced
+    return version
+
+
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
     """Return the records in which a writer explains why it discarded a step's output instead of committing it."""
     related_records = (

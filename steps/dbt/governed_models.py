@@ -139,8 +139,11 @@ class PermitEnforcer:
             or model.reads_itself
             or model.settings.has_foreign_rows,
         )
-        if model.id in self._plan.with_lost_rows and model.will_add_to_existing_table():
-            raise self._record_refusal(model, LOST_ROWS_CAUSE)
+        if model.id in self._plan.with_lost_rows:
+            if model.will_add_to_existing_table():
+                raise self._record_refusal(model, LOST_ROWS_CAUSE)
+            # This batch replaces the table, so later batches may add to it.
+            self._plan.with_lost_rows.remove(model.id)
         try:
             # An export without an allowlist must report its columns first, so that they can be reviewed.
             if permitted.columns or not permitted.has_allowlist:

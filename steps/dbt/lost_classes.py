@@ -30,9 +30,9 @@ LOST_ROWS_CAUSE: Final = CodedReason(
     "columns_undeclared",
     message=(
         "The table has rows that were built after the node's backup, when this model or an upstream model had"
-        " different SQL. The restored node doesn't know the classes of those rows. Run dbt with --full-refresh."
-        " To keep the rows instead, classify their columns in the policy, and build the model once with"
-        " govern(defs, unbound_reads='allow')."
+        " different SQL. The restored node has no record of those rows' classes. Run dbt with --full-refresh, or"
+        " drop the table if it is a snapshot or has full_refresh=false. To keep the rows instead, classify their"
+        " columns in the policy, and build the model once with govern(defs, unbound_reads='allow')."
     ),
 )
 

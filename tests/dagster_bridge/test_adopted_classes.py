@@ -8,7 +8,7 @@ import pytest
 
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from dagster_runs import get_step_failure
-from study_coalitions import NORTH, build_policy_toml, run_study_harness
+from study_coalitions import INSTITUTE, NORTH, build_policy_toml, run_study_harness
 
 pytestmark = pytest.mark.slow
 
@@ -117,3 +117,43 @@ def test_derived_asset_that_audit_mode_rebuilt_is_not_adopted(project):
     )
     assert project.run("renamed", "cleaned").success
     assert project.export_columns() == ["id"]
+
+
+def test_wildcard_class_reaches_known_columns_and_blocks_adoption_of_unknown_ones(project):
+    text = (
+        project.file.read_text()
+        .replace('{"work_email": "contact"}', "{}")
+        .replace('"dagster/column_lineage": lineage', "")
+    )
+    project.file.write_text(
+        text.replace("[people,", "[dg.asset(name='opaque', deps=[people])(lambda: 1), people,")
+    )
+    project.create_coalition()
+    with ungoverned_tests():
+        assert project.run().success
+    (skipped,) = project.adopt("cleaned,opaque")["left_out"]
+    assert skipped["asset"] == "opaque"
+    assert "It may contain *email" in skipped["why"]
+    assert project.export_columns() == ["id"]
+
+
+def test_partners_see_an_adoption_but_no_private_column_names(project):
+    project.create_coalition()
+    members = [project.node, project.harness.member(INSTITUTE)]
+    policy = build_policy_toml({"*/people": "internal", "*/cleaned": "internal"})
+    project.harness.create_coalition("study", members, policy)
+    with ungoverned_tests():
+        assert project.run().success
+    report = project.adopt("people,renamed,cleaned")
+    assert [entry["asset"] for entry in report["left_out"]] == ["cleaned"]
+    assert project.node.get_latest_version("people", "study")["adopted"]
+
+
+def test_source_asset_can_be_adopted_after_every_period_of_audit_mode(project):
+    project.create_coalition()
+    project.file.write_text("import time" + project.file.read_text().replace("[1, 2]", "[1, time.time_ns()]"))
+    for _ in range(3):
+        project.node.comity("audit-mode", "start", "*/**")
+        assert project.run("people").success
+        project.node.comity("audit-mode", "end", "*/**")
+        assert len(project.adopt("people")["adopted"]) == 1

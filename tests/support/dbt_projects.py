@@ -45,10 +45,14 @@ class GovernedRun:
         left_out: tuple[str, ...] = (),
         warehouse: DbtWarehouse | None = None,
         values: PermitValues | None = None,
+        with_lost_rows: tuple[str, ...] = (),
     ) -> None:
         plan, results = project / "plan.json", project / "results.jsonl"
         results.unlink(missing_ok=True)
-        write_plan(plan, DbtPlan(dict(models), list(left_out), str(results), values))
+        write_plan(
+            plan,
+            DbtPlan(dict(models), list(left_out), str(results), values, with_lost_rows=list(with_lost_rows)),
+        )
         arguments = (*arguments, "--log-format", "json", "--debug")
         if warehouse:
             completed = warehouse.run_governed_dbt(plan, *arguments, cwd=project)

@@ -49,6 +49,7 @@ from comity.node.intents.drafting.purposes import resolve_purpose, validate_purp
 from comity.node.messages.validation_errors import describe_validation_error
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import (
+    ADOPTION,
     CodeReference,
     Crossing,
     Intent,
@@ -396,7 +397,8 @@ def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunRefere
     step, job = request.step, request.job
     if _must_hide_other_coalitions(core):
         # Step and job names can reveal other assets. Voters need the job name only to check a launch ticket.
-        step = "" if isinstance(request, CoalitionStepRequest) and not request.is_whole else step
+        is_partial = isinstance(request, CoalitionStepRequest) and not request.is_whole
+        step = "" if is_partial and (request.orchestrator, step) != ADOPTION else step
         job = job if request.ticket or request.credential else ""
     return RunReference(
         request.orchestrator[:255], get_original_run_id(request)[:RUN_ID_CHARS_MAX], step[:255], job[:255]

@@ -32,7 +32,12 @@ from comity.node.core.heads import find_latest_heads, list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.shares import get_transfer_media_type
-from comity.node.derived_state.versions import get_producing_run, is_adopted, was_in_audit_mode
+from comity.node.derived_state.versions import (
+    find_original_version,
+    get_producing_run,
+    is_adopted,
+    was_in_audit_mode,
+)
 from comity.node.intents.execution.sidecars import build_sidecar, import_sidecar
 from comity.node.intents.execution.view_sources import iter_changed_view_sources
 from comity.node.messages.escaping import quote_if_needed
@@ -89,8 +94,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
     responses = list(_verify_bytes(grant, request, digest, sidecar_version))
     changed = sorted(set(iter_changed_view_sources(core, request, versions))) if request.views else []
     if refusal := next((response for response in responses if not response.admitted), None):
-        is_derived = any(version.body.inputs for _, version in versions)
-        needs_rebuild = not request.intent and is_derived and was_in_audit_mode(*versions[0])
+        needs_rebuild = not request.intent and any(_needs_rebuild(*version) for version in versions)
         return replace(refusal, changed_sources=changed, needs_rebuild=needs_rebuild)
     if not responses[0].bound and was_in_audit_mode(*versions[0]):
         message = (
@@ -118,6 +122,14 @@ def list_unknown_records(core: CoalitionCore, request: UnknownRecordsRequest) ->
     for coalition in core.coalitions:
         unknown -= coalition.store.find_existing_ids(unknown)
     return sorted(record.hex() for record in unknown)
+
+
+def _needs_rebuild(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
+    """Check whether a step derived an asset from governed inputs, and the asset has since been in audit mode."""
+    if not was_in_audit_mode(core, version):
+        return False
+    original = find_original_version(core, version).body
+    return bool(original.inputs) and not is_adopted(core, original)
 
 
 def _needs_new_adoption(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:

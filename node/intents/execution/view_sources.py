@@ -11,7 +11,12 @@ from comity.node.client.step_schemas import ReadRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import find_latest_heads, list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
-from comity.node.derived_state.versions import is_adopted, list_records_across_coalitions, was_in_audit_mode
+from comity.node.derived_state.versions import (
+    find_original_version,
+    is_adopted,
+    list_records_across_coalitions,
+    was_in_audit_mode,
+)
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -23,8 +28,8 @@ def iter_changed_view_sources(
 ) -> Iterator[str]:
     """Yield the assets that a database view reads and that may have changed since the view was recorded.
 
-    If the view reads other views, their sources are checked recursively. An adopted view's record lists no inputs, so
-    its sources come from the request.
+    If the view reads other views, their sources are checked recursively. An adopted view's record omits its sources, so
+    they come from the request.
     """
     views = {resolve_asset_id(core, name) for name in request.views}
     declared = {resolve_asset_id(core, name): names for name, names in request.view_sources.items()}
@@ -34,6 +39,7 @@ def iter_changed_view_sources(
         if view.id in seen:
             continue
         seen.add(view.id)
+        view = find_original_version(coalition, view)
         unchanged: list[_Version] = []
         for source in coalition.record_set.get_all(set(view.body.inputs), MaterializationRecord):
             asset, partition = source.body.asset, source.body.partition

@@ -308,7 +308,7 @@ def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
         assert "out_incremental was materialized after the node's backup" in clinic.log
     clinic.edit_exports(incremental=wards)
     assert clinic.build(*EXPORTS) == []
-    assert "doesn't know the classes of those rows" in clinic.log
+    assert "has no record of those rows" in clinic.log
 
     # `people` was last built before the backup, so its record is still valid.
     assert clinic.build("out_incremental", flags="--full-refresh") == ["out_incremental"], clinic.log

@@ -36,6 +36,8 @@ def test_only_the_lost_partition_is_refused_until_it_is_materialized_again():
 
         assert run("totals", "a").success
         assert run("visits", "a").success
+        preview = dg.AssetMaterialization("visits", partition="b", metadata={"comity/realm": "preview/x"})
+        instance.report_runless_asset_event(preview)
         assert "Materialize visits (partition b) again" in get_step_failure(run("totals", "b"), "totals")[0]
         assert run("totals", "b", unbound_reads="allow").success
         assert run("visits", "b").success

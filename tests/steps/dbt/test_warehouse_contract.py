@@ -107,14 +107,14 @@ class Project:
         self.warehouse, self.folder, self.schema = warehouse, folder, schema
         self.log_start, self.output = len(warehouse.read_query_log()), ""
 
-    def run(self, models, *options, files=None):
+    def run(self, models, *options, files=None, **plan):
         """Build the models, and return Comity's result for each of them."""
         kinds = {name: "snapshot" if "endsnapshot" in sql else "model" for name, (sql, _) in models.items()}
         sources = {f"{kinds[name]}s/{name}.sql": sql for name, (sql, _) in models.items()}
         write_project(self.folder, self.warehouse.target(self.schema), sources | (files or {}))
         permits = {f"{kinds[name]}.shop.{name}": permitted for name, (_, permitted) in models.items()}
         self.last = GovernedRun(
-            self.folder, "build", *options, models=permits, warehouse=self.warehouse, values=VALUES
+            self.folder, "build", *options, models=permits, warehouse=self.warehouse, values=VALUES, **plan
         )
         self.output += self.last.output
         assert self.last.built.keys() == permits.keys(), str(self.last.results or self.last.output)
@@ -248,6 +248,18 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, tmp_path):
         built = project.run({"batched": (batched, export("id email born", MASK))}, *period, files=files)
         assert (list_problems(built), project.last.status) == ({}, 0)
         assert (built["batched"].rows, built["batched"].keeps_rows) == (2, keeps_rows)
+
+    if warehouse.adapter == "duckdb":
+        # After a restore, a full refresh must get through every batch.
+        models, lost = {"batched": (batched, export("id email born", MASK))}, ("model.shop.batched",)
+        assert (
+            "restored node"
+            in project.run(models, *period, files=files, with_lost_rows=lost)["batched"].problem.message
+        )
+        assert (
+            list_problems(project.run(models, *period, "--full-refresh", files=files, with_lost_rows=lost))
+            == {}
+        )
 
     assert project.read() == {"batched": [(row[0], HIDDEN, row[5]) for row in PEOPLE[3:]]}
     assert project.find_leaks() == []
