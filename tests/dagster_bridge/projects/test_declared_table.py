@@ -123,6 +123,17 @@ def test_only_tables_within_their_permits_are_adopted(project):
     assert (again["known"], again["adopted"]) == (5, [])
 
 
+def test_adopted_table_inherits_the_classes_of_its_actual_columns(project):
+    node, file, _ = project
+    sql("create table s.export as select id, email as email_right from s.patients")
+    report = adopt(
+        {"home": str(node.home), "select": "out/export", "file": str(file), "purpose": "study"}, print
+    )
+    sql("drop table s.export")
+    (skipped,) = report["left_out"]
+    assert "'email_right'" in skipped["why"]
+
+
 @pytest.mark.slow
 def test_steps_and_agents_read_tables_that_match_their_records(project):
     node, file, _ = project
