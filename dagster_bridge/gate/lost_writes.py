@@ -7,6 +7,7 @@ compares no hash would inherit the older version's classes and list that version
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 from typing import Any, Final
 
 import dagster as dg
@@ -53,7 +54,8 @@ class LostWrites:
         if label and not all(is_hashed):
             text = (
                 f"{label} was materialized after the node's backup, and the restored node has no record of that"
-                f" version. Materialize {label} again, and then any views of it."
+                f" version. Materialize {label} again, and then any views of it. To include all upstream assets,"
+                f" which may be affected too, select {'*' + key.to_user_string()!r}."
             )
             raise ReadRefused(text, [CodedReason("content_changed", message=text)], step.response)
 
@@ -67,11 +69,17 @@ class LostWrites:
         events = self._list_events(key)
         if not events or not self._is_latest(key, events[-1], ""):
             return False
+        # The model's last recorded build has already accounted for everything that was lost before it.
+        lost = {event.storage_id for event in events}
+        builds = chain.from_iterable(self._iter_pages(dg.AssetRecordsFilter(key), len(lost) + 1))
+        last_recorded = next((event.storage_id for event in builds if event.storage_id not in lost), 0)
         return any(
             (event.asset_materialization.tags or {}).get(_CODE_VERSION_TAG) != version
             for model in self._graph.get_ancestor_asset_keys(key, include_self=True)
             for event in self._list_events(model)
-            if event.asset_materialization and (version := self._graph.get(model).code_version)
+            if last_recorded < event.storage_id <= events[-1].storage_id
+            and event.asset_materialization
+            and (version := self._graph.get(model).code_version)
         )
 
     def _iter_lost_versions(self, key: dg.AssetKey, partitions: Collection[str]) -> Iterator[str]:

@@ -121,7 +121,7 @@ class AssetProposal:
         has_known_columns: whether all of the asset's columns are known.
         exposed_columns: for an export, the personal columns that it has or may inherit from upstream assets.
         downstream_exports: the exports that the asset's personal columns may reach under new names. This is set only if
-            Comity can trace such renames through SQL or metadata.
+            Comity can trace such renames through SQL or metadata, or if code on the way mentions the columns.
         is_closed: whether the policy is closed. A closed policy lists personal column names once for all assets,
             instead of in each entry.
     """
@@ -279,8 +279,8 @@ class AssetProposal:
         if self.downstream_exports and not self.is_closed:
             yield (
                 "These columns are also treated as personal in"
-                f" {format_truncated_list(self.downstream_exports)}, even if SQL"
-                " renames them."
+                f" {format_truncated_list(self.downstream_exports)}, even if"
+                " they are renamed."
             )
 
 
@@ -353,8 +353,10 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
         )
         exposed_columns[export.table.asset] = tuple(dict.fromkeys(names))
         ancestors = _find_ancestors(export, by_asset)
-        # Unless Comity can trace a rename, listing the names in the export's own entry has the same effect.
-        if any(ancestor.table.traced for ancestor in ancestors):
+        # Unless a column may be renamed on the way, listing the names in the export's own entry has the same effect.
+        if any(
+            ancestor.table.traced or _may_rename_personal_column(ancestor, by_asset) for ancestor in ancestors
+        ):
             for source in ancestors:
                 downstream_exports[source.table.asset] += [export.table.asset] if source.personal else []
     return [
@@ -365,6 +367,14 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
         )
         for asset, proposal in by_asset.items()
     ]
+
+
+def _may_rename_personal_column(proposal: AssetProposal, by_asset: Mapping[str, AssetProposal]) -> bool:
+    """Check whether an asset's code mentions an upstream personal column that the asset isn't known to retain."""
+    names = set(proposal.table.mentioned).difference(proposal.table.columns)
+    return bool(names) and any(
+        names & source.personal.keys() for source in _find_ancestors(proposal, by_asset)
+    )
 
 
 def _find_ancestors(

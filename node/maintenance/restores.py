@@ -64,7 +64,8 @@ _POOLING_HISTORY_LOST_MESSAGE: Final = (
 _COLUMN_CLASSES_LOST_MESSAGE: Final = (
     "A table that was written after the backup may contain classified data that its restored record doesn't"
     " list. Rematerialize such tables before you export from them. If an incremental dbt model or its upstream"
-    " models were edited after the backup, run dbt with --full-refresh."
+    " models were edited after the backup, run dbt with --full-refresh. For a snapshot, drop its table, or"
+    " classify the affected columns in the policy."
 )
 _CODE_REVIEWS_LOST_MESSAGE: Final = (
     " Earlier code reviews, and authorship records signed by people, are no longer valid in that coalition"

@@ -739,7 +739,7 @@ def _explain_intent(
         "intent": intent_view,
         "adoption": record.body.run.is_adoption,
         "decision": decision,
-        "work": _list_work_records(core, permit) if permit else [],
+        "work": _list_work_records(core, subject, permit) if permit else [],
         "written": _summarize_written_versions(core, subject, record.body, permit) if permit else [],
         "classes_withheld": _list_withholding_classes(subject, record.body, permit.body) if permit else [],
         "column_classes": _list_column_class_origins(core, subject, record.body, permit.body)
@@ -820,7 +820,7 @@ def _build_decision_view(core: CoalitionCore, decision_record: Decision) -> Expl
     return shown
 
 
-def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
+def _list_work_records(core: CoalitionCore, subject: WhySubject, permit: AnyRecord) -> list[WorkRecord]:
     """Return the most recent start records and materialization records under a permit, oldest first."""
     rows: list[WorkRecord] = []
     for record in core.record_set.list_by_subject(permit.id):
@@ -847,6 +847,9 @@ def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecor
             )
     # A start record and its materialization record may have the same timestamp.
     rows.sort(key=lambda row: (row["at"], row["kind"] != "start", row["record"]))
+    if len(rows) > WORK_RECORDS_MAX and subject.kind == "asset":
+        # In a large step, other outputs would crowd out the records of the asset that is being explained.
+        rows = [row for row in rows if row["asset"] == subject.name]
     return rows[-WORK_RECORDS_MAX:]
 
 

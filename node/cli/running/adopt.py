@@ -134,8 +134,9 @@ def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
         out.print(f"{format_count(report['known'], 'version')} already had lineage.")
     if derived := report.get("downstream_of_classified"):
         out.print(
-            f"Warning: These adopted assets are downstream of classified columns: {format_truncated_list(derived)}."
-            " Their columns inherited classes by name and through dbt's SQL or Dagster's column lineage. A column"
+            f"Warning: Classified columns are upstream of {format_count(len(derived), 'adopted asset')}"
+            f" ({format_truncated_list(derived)})."
+            " Adopted columns inherit classes by name and through dbt's SQL or Dagster's column lineage. A column"
             " that Python code or a macro renamed has no class, so an export without an allowlist would include it."
             " Classify any such column in the policy, or materialize these assets again."
         )

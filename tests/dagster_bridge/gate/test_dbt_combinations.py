@@ -314,6 +314,11 @@ def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
     assert clinic.build("out_incremental", flags="--full-refresh") == ["out_incremental"], clinic.log
     assert clinic.build(*EXPORTS[1:]) == EXPORTS[1:], clinic.log
     assert clinic.read_exports()["out_table"] == [(1, "north"), (2, "north")]
+
+    # A later restore loses only a build with today's SQL, so the rows can remain.
+    backup = back_up_node(node)
+    assert clinic.build("out_incremental") == ["out_incremental"], clinic.log
+    restore_node(harness, node, backup)
     assert clinic.build("out_incremental") == ["out_incremental"], clinic.log
 
 

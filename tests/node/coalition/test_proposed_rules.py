@@ -169,6 +169,16 @@ def test_column_that_sql_may_rename_is_classified_upstream(tmp_path: Path) -> No
     assert own_names(tmp_path) == {"*/staged": ["email"]}
 
 
+def test_column_that_python_code_may_rename_is_classified_upstream(tmp_path: Path) -> None:
+    proposed(
+        tmp_path,
+        made("customers", "id", "email"),
+        made("renamed", mentioned=("email", "handle"), parents=("customers",)),
+        made("partner_export", parents=("renamed",)),
+    )
+    assert own_names(tmp_path)["*/customers"] == ["email"]
+
+
 def test_non_tabular_export_is_refused_only_if_personal_column_is_known() -> None:
     exports = [made("a_export", tableless=True, parents=("people",)), made("b_export", tableless=True)]
     _, (_, refused, unseen) = generate_policy_files([made("people", "id", "email"), *exports], ())

@@ -13,6 +13,7 @@ from comity.node.client import ColumnAnnotationSpec, OutputSpec
 from comity.protocol.bodies.governance import AssetRule, Export, Purpose
 from command_line import run_comity
 from memory_coalition import NORTH, build_policy_body
+from study_coalitions import build_policy_toml, run_study_harness
 
 pytestmark = pytest.mark.slow
 
@@ -120,3 +121,15 @@ async def test_allowlist_is_not_a_reason_for_a_refusal_by_a_rule(node):
     summary, _, details = (await run(node, "why", "guarded")).partition("\n")
     assert "allowlist" not in summary
     assert "also restricted: only the columns in the `keep` allowlist" in details
+
+
+def test_why_finds_the_records_of_every_output_of_a_large_step():
+    names = [f"model_{number}" for number in range(40)]
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+        north.record_outputs(north.step(list(map(OutputSpec, names))))
+        for name in names:
+            (intent,) = north.comity("why", name)["intents"]
+            kinds = [row["kind"] for row in intent["work"] if row["asset"] == f"{NORTH}/{name}"]
+            assert kinds == ["start", "actuation"]
