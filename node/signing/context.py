@@ -173,12 +173,16 @@ class SigningContext:
         """
         if not self.home.config.exists():
             from comity.node.client.connections import NODE_VARIABLE, WORKER_ENVIRONMENT_HINT
+            from comity.node.client.local_node import find_latest_local_node
+            from comity.node.messages.escaping import quote_for_shell
 
             remedy = (
                 WORKER_ENVIRONMENT_HINT
                 if os.environ.get(NODE_VARIABLE)
                 else "Specify one with --home DIR or COMITY_HOME, or create one with `comity node init`."
             )
+            if not self.is_named and (local := find_latest_local_node(Path.cwd())) is not None:
+                remedy += f" To use this project's local node, add --home {quote_for_shell(str(local.home))}"
             raise ConfigError(f"{self.home.path} is not a node directory. {remedy}")
 
     def read_coalition_file(self) -> CoalitionFile:

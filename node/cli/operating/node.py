@@ -267,12 +267,16 @@ def stop(at: CommonOptions) -> None:
 
     The node closes its connections, finishes any commit in progress, and closes its store. If the node is not
     running, the command reports that and exits successfully.
+
+    If you don't specify a node directory and the default directory doesn't exist, the command stops the local
+    node of the project in the current directory.
     """
-    from comity.node.cli.operating.node_detach_and_stop import stop_node
+    from comity.node.cli.operating.node_detach_and_stop import stop_local_nodes, stop_node
+    from comity.node.cli.terminal.invocation import get_running_command
 
     signing = at.load_signing_context()
     signing.require_node_directory()
-    was_running = stop_node(signing.home)
+    was_running = (stop_local_nodes if get_running_command().is_local else stop_node)(signing.home)
     message = f"The node in {signing.home.path} {'has stopped' if was_running else 'is not running'}."
     show_lines({"home": str(signing.home.path), "stopped": was_running}, at.as_json, message)
 

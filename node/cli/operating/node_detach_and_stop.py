@@ -19,6 +19,7 @@ import typer
 
 from comity.node.cli.terminal.errors import exit_with_error
 from comity.node.cli.terminal.output import print_warnings
+from comity.node.client.local_node import LocalNode, find_local_node_by_directory
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -151,6 +152,16 @@ def stop_node(home: NodeDirectory) -> bool:
             pid = _terminate_listening_process(home)
         time.sleep(POLL_INTERVAL_S)
     return was_running
+
+
+def stop_local_nodes(home: NodeDirectory) -> bool:
+    """Stop both local nodes of the project that `home` belongs to, and return whether either was running.
+
+    A project gets a second local node when it gets a policy, and the first node may still be running.
+    """
+    local = find_local_node_by_directory(home.path)
+    other = local is not None and stop_node(NodeDirectory(LocalNode(local.project, not local.ruled).home))
+    return stop_node(home) or other
 
 
 def _terminate_listening_process(home: NodeDirectory) -> int | None:

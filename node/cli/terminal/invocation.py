@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 REMOTE_COMMANDS: Final = frozenset({"lineage export", "lineage show", "policy review", "waiting", "why"})
 """The commands that work with a read-only token. `node/api/viewer_routes.py` lists the routes that they call."""
 _NODE_DIRECTORY_COMMANDS: Final = (READ_ONLY_COMMANDS | COMMANDS_NEEDING_HOME) - REMOTE_COMMANDS
+_LOCAL_NODE_COMMANDS: Final = READ_ONLY_COMMANDS | {"config check", "node stop", "page"}
+"""The commands that fall back to the project's local node. None of them signs a record or changes a node's files."""
 _SELF_REPORTING_COMMANDS: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
 )
@@ -142,7 +144,7 @@ def find_local_node_directory(explicit_home: Path | None) -> Path | None:
 
     The local node is used only if all of the following are true:
 
-    - The running command is read-only.
+    - The running command is one of `_LOCAL_NODE_COMMANDS`.
     - The user didn't specify a node directory.
     - The default node directory hasn't been initialized.
     """
@@ -151,7 +153,7 @@ def find_local_node_directory(explicit_home: Path | None) -> Path | None:
     is_explicit = explicit_home is not None or HOME_VARIABLE in os.environ
     if (
         is_explicit
-        or not get_running_command().is_read_only
+        or get_running_command().names.isdisjoint(_LOCAL_NODE_COMMANDS)
         or find_node_directory(None, os.environ).config.exists()
     ):
         return None

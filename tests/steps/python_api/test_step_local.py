@@ -137,3 +137,15 @@ def test_script_and_dagster_share_results_and_lineage(project, here, partition):
         "lineage", "show", "released", "--home", find_local_node_for_code(project).home, "--json"
     ).json
     assert len(shown["actuations"]) == 4
+
+
+def test_node_commands_find_the_local_node_and_stop_ends_it(project, here, monkeypatch):
+    monkeypatch.delenv("COMITY_HOME", raising=False)
+    monkeypatch.setenv("HOME", str(project.parent))
+    home = str(find_local_node_for_code(project).home)
+    assert command("config", "check", "--json").json["home"] == home
+    assert command("node", "doctor", "--json", status=None).json["home"] == home
+    assert f"--home {home}" in command("waive", "--asset", "released", status=2).errors
+    assert command("node", "stop", "--json").json == {"home": home, "stopped": True}
+    assert command("node", "stop", "--json").json == {"home": home, "stopped": False}
+    assert command("node", "status", "--json").json["node"], "a query restarts the node"
