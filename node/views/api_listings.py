@@ -36,7 +36,7 @@ from comity.node.views.releases import list_release_entries as copies_agreed
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Refusal
 from comity.protocol.serialization.body_decoding import decode_body, try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import is_pattern_within, sha256
+from comity.protocol.serialization.identifiers import are_patterns_overlapping, is_pattern_within, sha256
 from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_decision
 
 if TYPE_CHECKING:
@@ -281,7 +281,8 @@ def list_transitions(core: CoalitionCore, selection: ListFilter) -> ListPage:
         and row_filter.matches_patterns([row["asset"]])
         and row_filter.matches_classes(_iter_pattern_data_classes(core, row["asset"], row["not_before"]))
         and row_filter.matches_outcome(row["state"])
-        and not selection.person
+        # The organization key signs a transition, so the signer is the member, as in `list_releases`.
+        and row_filter.matches_people([row["member"]])
     ]
     return _paginate_if_requested(
         rows, lambda row: build_sort_key(row["not_before"], row["transition"]), "member", row_filter
@@ -297,9 +298,12 @@ def _iter_pattern_data_classes(core: CoalitionCore, pattern: str, since: int) ->
     for bundle in (
         bundle for governance in governances if governance is not None for bundle in governance.policies
     ):
-        first = bundle.find_asset_rule(pattern)
-        rules = (rule for rule in bundle.policy.assets if is_pattern_within(rule.pattern, pattern))
-        yield from (rule.data_class for rule in (*rules, *([first] if first is not None else [])))
+        for rule in bundle.policy.assets:
+            if are_patterns_overlapping(rule.pattern, pattern):
+                yield rule.data_class
+                if is_pattern_within(pattern, rule.pattern):
+                    # An asset uses the first entry that matches it, so no later entry applies.
+                    break
 
 
 def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:

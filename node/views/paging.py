@@ -27,7 +27,7 @@ from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import DIGEST_BYTES, is_pattern_within, matches_pattern
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, are_patterns_overlapping, matches_pattern
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 LISTED_MAX: Final = 200
@@ -167,11 +167,8 @@ class ResolvedFilter:
         return not self.pattern or any(matches_pattern(self.pattern, asset) for asset in assets)
 
     def matches_patterns(self, patterns: Iterable[str]) -> bool:
-        """Check whether any of `patterns` matches a subset or a superset of the assets that this filter selects."""
-        return not self.pattern or any(
-            is_pattern_within(self.pattern, other) or is_pattern_within(other, self.pattern)
-            for other in patterns
-        )
+        """Check whether any of `patterns` matches an asset that this filter selects."""
+        return not self.pattern or any(are_patterns_overlapping(self.pattern, other) for other in patterns)
 
     def matches_classes(self, classes: Iterable[str]) -> bool:
         data_class = self.wanted.data_class

@@ -160,8 +160,8 @@ def publish_transition(
             " `suspended`."
         ),
         "person": (
-            "Filter by person or agent. This filter matches nothing in this list, because its entries are"
-            " signed by organizations."
+            "Only show entries with this signer. Transitions are signed by organizations, so pass a member's"
+            " domain, as for --member."
         ),
     },
 )

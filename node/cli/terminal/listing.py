@@ -27,6 +27,12 @@ _STATES_BY_LABEL: Final = {
     "rolled back": "rolled_back",
 }
 """The API value for each status that lists display under a different name. `--outcome` accepts both."""
+_MEMBER_SIGNED_LISTS: Final = ("releases", "transitions")
+"""The lists in which `--person` also matches an organization that signed an entry with its own key."""
+_TRANSITION_SIGNER_WARNING: Final = (
+    "Transitions are signed with an organization's key and don't record who used that key, so --person can't"
+    " match a person or agent. To list one organization's transitions, use --member DOMAIN."
+)
 REQUESTS_MAX: Final = 50
 """The maximum number of follow-up requests for one page when few entries match. This many requests scan 100,000
 records, which takes a few seconds.
@@ -102,6 +108,10 @@ def _check_filter_names(at: ListOptions, name: ListName, selection: ListFilter) 
         is_class_within(kind, selection.data_class) for kind in known.data_classes
     ):
         warnings += known.list_data_class_warnings((selection.data_class,))
+    if name in _MEMBER_SIGNED_LISTS and selection.person in known.domains:
+        return warnings
+    if name == "transitions" and selection.person:
+        return [*warnings, _TRANSITION_SIGNER_WARNING]
     return warnings + list_unknown_person_warnings(signing, selection.person)
 
 

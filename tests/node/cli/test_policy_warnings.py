@@ -256,6 +256,26 @@ async def test_empty_list_reports_unknown_filter_value(place: Path) -> None:
         assert output == "No intents.\nThe list is filtered by --since 2026-01-31 --outcome refuse.\n"
 
 
+async def test_transition_list_filters_by_signer_and_overlapping_pattern(place: Path) -> None:
+    async with run_solo_node(place) as house:
+        for pattern in (f"{NORTH}/**", f"{NORTH}/released"):
+            await run_cli(house, "transition", "publish", "--asset", pattern)
+        for options, count in {
+            ("--person", NORTH): 2,
+            ("--person", "operator/me"): 0,
+            ("--asset", "*/released"): 2,
+            ("--asset", "*/patients"): 1,
+            ("--class", "health"): 1,
+            ("--member", NORTH, "--outcome", "active", "--since", "2020-01-01"): 2,
+            ("--outcome", "revoked"): 0,
+            ("--before", "2020-01-01"): 0,
+            ("--limit", "1"): 1,
+        }.items():
+            result = await run_cli(house, "transition", "list", *options, "--json")
+            assert len(result.json) == count, options
+            assert ("--member DOMAIN" in result.errors) == ("operator/me" in options)
+
+
 def test_cedar_file_can_be_linted_but_not_read_as_policy(place: Path) -> None:
     rules = place / "own.cedar"
     rules.write_text(
