@@ -1,7 +1,4 @@
-"""Verifies a step's input inside its database or Spark, using its `comity.Table` or IO manager.
-
-The module also detects dbt views whose sources have changed.
-"""
+"""Verifies a step's input inside its database or Spark, using its `comity.Table` or IO manager."""
 
 from __future__ import annotations
 
@@ -17,9 +14,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager
 from comity.dagster_bridge.introspection.asset_facts import (
-    get_asset_id_from_graph,
     get_partition_conditions,
-    trace_view_sources,
 )
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, is_run_scoped_manager
@@ -30,7 +25,7 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 from comity.dagster_bridge.introspection.resources import get_manager_table
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
-from comity.node.client import CodedReason, NodeError, ReadRequest, ReadResponse
+from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table, is_written_externally
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
@@ -39,7 +34,6 @@ from comity.steps.engines.contents import measure_for_verification
 from comity.steps.lifecycle.errors import (
     ReadRefused,
     build_input_missing_error,
-    translate_node_error,
     translate_store_errors,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -90,63 +84,6 @@ class EngineInput:
 
         if all(map(is_table_media_type, self._get_recorded_media_types(partitions))):
             self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
-
-    def require_current_view(self, partitions: Iterable[str]) -> None:
-        """Raise `ReadRefused` if the input is a database view whose source tables changed after it was recorded.
-
-        The change is tolerated for a partition of the view that still matches its recorded digest. However, the view is
-        always refused if the current step itself rematerializes one of the source tables.
-        """
-        graph = self.context.job_def.asset_layer.asset_graph
-        views, sources = trace_view_sources(graph, self.key)
-        if not views:
-            return
-        rematerialized = (
-            sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
-        )
-        if rematerialized:
-            raise self._build_stale_view_error(
-                f"this step rematerializes its source {min(rematerialized).to_user_string()}"
-            )
-        full_graph = getattr(graph, "source_asset_graph", graph)
-        get_id = partial(get_asset_id_from_graph, full_graph)
-        sources_by_view = {
-            get_id(view): sorted(map(get_id, full_graph.get(view).parent_keys)) for view in views
-        }
-        for partition in partitions:
-            response = self._fetch_view_status(partition, sources_by_view)
-            is_hashed = response.bound and (self.name, partition) in self.lifecycle.reads
-            if is_hashed:
-                continue
-            if response.changed_sources:
-                raise self._build_stale_view_error(
-                    f"its source {response.changed_sources[0]} has changed since the view was recorded, has no"
-                    " record, or may have been overwritten in audit mode",
-                    " If the source has no record or has been in audit mode, materialize or adopt the source first.",
-                )
-
-    def _fetch_view_status(self, partition: str, sources_by_view: dict[str, list[str]]) -> ReadResponse:
-        request = ReadRequest(
-            self.lifecycle.response.intent,
-            self.name,
-            UNBOUND.digest,
-            0,
-            partition,
-            views=sorted(sources_by_view),
-            view_sources=sources_by_view,
-        )
-        try:
-            return self.lifecycle.client.verify_input(request)
-        except NodeError as exc:
-            raise translate_node_error(ReadRefused, f"Cannot verify {self.name}", exc) from exc
-
-    def _build_stale_view_error(self, reason: str, advice: str = "") -> ReadRefused:
-        text = (
-            f"{self.name} is a view, and {reason}. This step's lineage would therefore refer to a version that"
-            f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
-            f" run.{advice}"
-        )
-        return ReadRefused(text, [CodedReason("content_changed", message=text)], self.lifecycle.response)
 
     def verify_before_load(self, manager: Any, input_context: dg.InputContext) -> bool:
         """Verify an input in its database or Spark before an IO manager loads it.

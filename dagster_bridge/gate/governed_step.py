@@ -23,7 +23,7 @@ from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, serialize_reasons
 from comity.dagster_bridge.gate.lake_tables import prepare_lake_outputs
-from comity.dagster_bridge.gate.lost_writes import REALM, LostWrites
+from comity.dagster_bridge.gate.lost_writes import REALM, LostWrites, collect_write_evidence
 from comity.dagster_bridge.gate.output_stores import (
     UnhashedDataOptions,
     VerifyingIOManager,
@@ -35,7 +35,7 @@ from comity.dagster_bridge.gate.output_stores import (
 from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
 from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
-from comity.dagster_bridge.introspection.asset_facts import is_virtual
+from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
 from comity.dagster_bridge.introspection.partitionings import to_partitioning
 from comity.dagster_bridge.introspection.project_io_managers import (
@@ -172,7 +172,7 @@ class GovernedStep(StepLifecycle):
         self._verify_unloaded_inputs(context)
         self._verify_observed_assets(context)
         if self.has_permit:
-            self._require_current_views(context)
+            self._collect_input_facts(context)
             require_sealed_between_ops(context, self.response)
             if self.withholds_data or self.response.sealed:
                 self._require_no_custom_type_checks(context)
@@ -463,7 +463,8 @@ class GovernedStep(StepLifecycle):
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
-            if lost := self._find_lost_writes(context):
+            self._describe_view_outputs(context, keys)
+            if self.unbound.reads != "allow" and (lost := self._find_lost_writes(context)):
                 self.dbt.require_full_refresh(
                     get_step_asset_id(context, key) for key in keys if lost.has_rows_from_other_sql(key)
                 )
@@ -502,6 +503,13 @@ class GovernedStep(StepLifecycle):
             key: prepare_lake_outputs(self, context, name, self.get_output_permit(context, key))
             for name, key in in_stores
         }
+
+    def _describe_view_outputs(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
+        graph = context.job_def.asset_layer.asset_graph
+        for key in keys:
+            if (sources := list_view_parents(graph, key)) is not None:
+                permitted = self._list_permitted_partitions(context, key)
+                self.view_outputs |= {output.asset: sources for output in permitted}
 
     def _prepare_stores(
         self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
@@ -727,45 +735,26 @@ class GovernedStep(StepLifecycle):
                 [CodedReason("input_not_bound", {"asset": name}) for name in names],
                 self.response,
             )
-        if self.unbound.reads != "allow":
-            self._refuse_unverified_inputs_after_audit_mode()
-        if lost := self._find_lost_writes(context):
-            for name in filter(self.should_verify_input, keys):
-                lost.require_recorded_input(keys[name], name, set(self.list_input_partitions(name)))
 
-    def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
-        """Return the writes that a restore lost, or `None` if there was no restore or `unbound_reads="allow"`."""
-        return (
-            LostWrites(self, context, self.may_govern)
-            if self.response.restore_periods and self.unbound.reads != "allow"
-            else None
-        )
-
-    def _refuse_unverified_inputs_after_audit_mode(self) -> None:
-        """Raise `ReadRefused` if audit mode may have overwritten an input that the step couldn't verify."""
-        # These are all this organization's assets, which a step can name with or without the member's domain.
-        ids = self.response.inputs_needing_hash
-        paths = (AssetName.from_id(asset).path for asset in ids)
-        names = sorted(self.unverified_inputs & {*ids, *paths})
-        if names:
-            raise ReadRefused(
-                f"Step {self.name} can't verify {', '.join(names)}, which may have been overwritten in audit"
-                " mode. Once audit mode has ended, rematerialize each of these assets together with any upstream"
-                f" assets that were in audit mode. To select {names[0]} and everything upstream of it, use"
-                f" {'*' + names[0]!r}. For an external asset, run `comity adopt` instead.",
-                [CodedReason("content_changed", {"asset": name}) for name in names],
-                self.response,
-            )
-
-    def _require_current_views(self, context: StepExecutionContext) -> None:
-        """Raise `ReadRefused` if an input is a dbt view whose sources have changed, unless `unbound_reads="allow"`."""
-        if self.unbound.reads == "allow":
-            return
+    def _collect_input_facts(self, context: StepExecutionContext) -> None:
+        """Collect what Dagster knows about each governed input, for the evidence that the node checks at the start."""
+        graph, lost = context.job_def.asset_layer.asset_graph, self._find_lost_writes(context)
+        self.input_facts.unhashed = self.unverified_inputs
+        self.input_facts.is_waived = self.unbound.reads == "allow"
         for key in iter_op_input_keys(context):
             if self.should_verify_input(name := get_step_asset_id(context, key)):
-                EngineInput(self, self.tables, context, key).require_current_view(
-                    self.list_input_partitions(name)
+                self.input_facts.writes[name] = collect_write_evidence(
+                    graph, key, set(self.list_input_partitions(name)), lost
                 )
+
+    def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
+        """Return the writes that a restore lost, or `None` if there was no restore."""
+        if not self.response.restore_periods:
+            return None
+        graph, response = context.job_def.asset_layer.asset_graph, self.response
+        return LostWrites(
+            self.client, context.instance, graph, response.restore_periods, response.apart, self.may_govern
+        )
 
     def _verify_observed_assets(self, context: StepExecutionContext) -> None:
         """Verify an observable source asset's data before the step that observes it runs asset checks.

@@ -6,19 +6,23 @@ compares no hash would inherit the older version's classes and list that version
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph, trace_view_sources
+from comity.dagster_bridge.introspection.asset_facts import (
+    get_asset_id_from_graph,
+    list_view_parents,
+    trace_view_sources,
+)
 from comity.dagster_bridge.introspection.column_facts import may_retain_older_rows
-from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.node.client import CodedReason, NodeError
+from comity.dagster_bridge.introspection.internals import AssetGraph
+from comity.node.client import NodeClient, NodeError
 from comity.node.client.step_schemas import UNKNOWN_RECORDS_MAX
+from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
-from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 
 RECORD: Final = "comity/record"
 """Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
@@ -31,33 +35,24 @@ _CODE_VERSION_TAG: Final = "dagster/code_version"
 
 
 class LostWrites:
-    """The materializations between a backup and its restore for which the node has no record."""
+    """The materializations between a backup and its restore for which the node has no record.
+
+    `periods` has the times of each backup and its restore, and `realm` is the reader's preview, if any.
+    """
 
     def __init__(
-        self, step: StepLifecycle, context: StepExecutionContext, may_govern: Callable[[frozenset[str]], bool]
+        self,
+        client: NodeClient,
+        instance: dg.DagsterInstance,
+        graph: AssetGraph,
+        periods: Sequence[tuple[int, int]],
+        realm: str,
+        may_govern: Callable[[frozenset[str]], bool],
     ) -> None:
-        graph = context.job_def.asset_layer.asset_graph
-        self._step, self._instance, self._may_govern = step, context.instance, may_govern
+        self._client, self._instance, self._may_govern = client, instance, may_govern
         self._graph = getattr(graph, "source_asset_graph", graph)
+        self._periods, self._realm = periods, realm
         self._by_asset: dict[dg.AssetKey, list[dg.EventLogRecord]] = {}
-
-    def require_recorded_input(self, key: dg.AssetKey, name: str, partitions: Collection[str]) -> None:
-        """Raise `ReadRefused` if the latest write to an input, or to a source of that view, was lost.
-
-        An input whose content hash the step has compared is accepted, because its data matches the restored record.
-        """
-        step, label = self._step, next(self._iter_lost_versions(key, partitions), "")
-        is_hashed = (
-            (name, partition) in step.reads and step.fetch_recorded_media_type(name, partition)
-            for partition in partitions
-        )
-        if label and not all(is_hashed):
-            text = (
-                f"{label} was materialized after the node's backup, and the restored node has no record of that"
-                f" version. Materialize {label} again, and then any views of it. To include all upstream assets,"
-                f" which may be affected too, select {'*' + key.to_user_string()!r}."
-            )
-            raise ReadRefused(text, [CodedReason("content_changed", message=text)], step.response)
 
     def has_rows_from_other_sql(self, key: dg.AssetKey) -> bool:
         """Check whether a dbt model may retain rows that a lost build derived with different SQL than today's.
@@ -82,13 +77,13 @@ class LostWrites:
             and (version := self._graph.get(model).code_version)
         )
 
-    def _iter_lost_versions(self, key: dg.AssetKey, partitions: Collection[str]) -> Iterator[str]:
-        """Yield a label for each lost version that a reader of these partitions would get."""
+    def iter_lost_versions(self, key: dg.AssetKey, partitions: Collection[str]) -> Iterator[PartitionName]:
+        """Yield each partition whose latest write was lost, among these partitions and the sources of that view."""
         for source in (*sorted(trace_view_sources(self._graph, key)[1]), key):
             latest = {event.partition_key or "": event for event in self._list_events(source)}
             for partition, event in latest.items():
                 if (source != key or partition in partitions) and self._is_latest(source, event, partition):
-                    yield source.to_user_string() + (f" (partition {partition})" if partition else "")
+                    yield PartitionName(get_asset_id_from_graph(self._graph, source), partition)
 
     def _is_latest(self, key: dg.AssetKey, event: dg.EventLogRecord, partition: str) -> bool:
         later = dg.AssetRecordsFilter(
@@ -101,15 +96,12 @@ class LostWrites:
         cursor, has_more = None, True
         while has_more:
             events, cursor, has_more = self._instance.fetch_materializations(selection, size, cursor)
-            yield [
-                event for event in events if _get_metadata(event, REALM) in ("", self._step.response.apart)
-            ]
+            yield [event for event in events if _get_metadata(event, REALM) in ("", self._realm)]
 
     def _list_events(self, key: dg.AssetKey) -> list[dg.EventLogRecord]:
         """List an asset's lost materializations, oldest first."""
         if key not in self._by_asset:
-            periods = self._step.response.restore_periods
-            events = (event for period in periods for event in self._iter_lost_events(key, *period))
+            events = (event for period in self._periods for event in self._iter_lost_events(key, *period))
             self._by_asset[key] = sorted(events, key=lambda event: event.storage_id)
         return self._by_asset[key]
 
@@ -125,9 +117,7 @@ class LostWrites:
         for events in self._iter_pages(period, UNKNOWN_RECORDS_MAX):
             ids = [_get_metadata(event, RECORD) for event in events]
             try:
-                unknown = set(
-                    self._step.client.list_unknown_records([*filter(None, ids)]) if any(ids) else ()
-                )
+                unknown = set(self._client.list_unknown_records([*filter(None, ids)]) if any(ids) else ())
             except NodeError as exc:
                 raise translate_node_error(ReadRefused, f"Cannot verify {key.to_user_string()}", exc) from exc
             for event, record in zip(events, ids, strict=True):
@@ -135,6 +125,18 @@ class LostWrites:
                 is_unrecorded = expects_record and not record and backup < int(event.timestamp) <= restore
                 if record in unknown or is_unrecorded:
                     yield event
+
+
+def collect_write_evidence(
+    graph: AssetGraph, key: dg.AssetKey, partitions: Collection[str], lost: LostWrites | None
+) -> WriteEvidence:
+    """Return what Dagster knows about the writes that affect some partitions of an asset."""
+    full_graph = getattr(graph, "source_asset_graph", graph)
+    view_sources = {
+        get_asset_id_from_graph(full_graph, view): list_view_parents(graph, view) or []
+        for view in trace_view_sources(graph, key)[0]
+    }
+    return WriteEvidence(view_sources, list(lost.iter_lost_versions(key, partitions)) if lost else [])
 
 
 def _get_metadata(event: dg.EventLogRecord, name: str) -> str:

@@ -134,6 +134,14 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
     return views, sources
 
 
+def list_view_parents(graph: AssetGraph, key: dg.AssetKey) -> list[str] | None:
+    """Return the IDs of the assets that a dbt view reads directly, or `None` if the asset is not a dbt view."""
+    full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    if not _is_dbt_view(full_graph, key):
+        return None
+    return sorted(get_asset_id_from_graph(full_graph, parent) for parent in full_graph.get(key).parent_keys)
+
+
 def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
     """Check whether an asset is a dbt model that is materialized as a view.
 

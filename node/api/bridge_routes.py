@@ -76,6 +76,7 @@ from comity.node.derived_state import published_assets
 from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
+from comity.node.derived_state.record_gaps import remember_view
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.table_reads import find_undeclared_assets
 from comity.node.derived_state.unclassified_assets import check_new_version_classified
@@ -100,6 +101,7 @@ from comity.node.intents.execution import (
     verifications,
     withdrawal_periods,
 )
+from comity.node.intents.execution.input_evidence import require_reliable_inputs
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
@@ -258,11 +260,16 @@ async def find_unknown_records(at: NodeContextParam, body: UnknownRecordsRequest
 async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
     """Start work on an output."""
     await at.authorize_request(body)
-    return await at.call_and_respond(
-        lambda: sealing_keys.record_start_and_issue_key(
+
+    def check_inputs_and_start() -> StartResponse:
+        intent = parse_hex_id(body.intent, "intent")
+        warnings = require_reliable_inputs(at.core, intent, body.inputs) if body.inputs else []
+        response = sealing_keys.record_start_and_issue_key(
             at.core, at.dependencies.home, body, at.compute_first_sent_time()
         )
-    )
+        return replace(response, warnings=warnings)
+
+    return await at.call_and_respond(check_inputs_and_start)
 
 
 @routes.post("/actuations", MaterializationResponse)
@@ -289,6 +296,9 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
         # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
         # remains a separate dataset.
         lineage_outbox.save_dataset_locations(at.core, body, response)
+        for output, recorded in zip((body, *body.also), (response, *response.also), strict=False):
+            if output.view_sources is not None:
+                remember_view(at.core, bytes.fromhex(recorded.actuation), output.view_sources)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )

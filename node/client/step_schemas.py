@@ -22,6 +22,7 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
 from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
+from comity.node.client.stored_data_schemas import InputEvidence
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.exchange.partitioning import Partitioning
@@ -451,6 +452,8 @@ class StepResponse:
     """For each restore of the node, the Unix times of the backup and the restore. Records from these periods may be
     lost.
     """
+    checks_evidence: bool = False
+    """Whether the node checks the `inputs` of a `StartRequest`. Releases before 0.7.0 ignore that field."""
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
@@ -509,6 +512,10 @@ class StartRequest:
     """Whether the output is written to a store from which only Comity copies data to partners."""
     recipient: Recipient | None = None
     """If the output's store supports sealing, the public key with which the output's key is encrypted."""
+    inputs: list[InputEvidence] = field(default_factory=list[InputEvidence])
+    """The evidence for each of the step's inputs, sent with its first start. The node refuses the start if an input
+    isn't hashed and its record has a blocking gap.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -526,6 +533,8 @@ class StartResponse:
     """The start records for the additional partitions, in order, up to the first one that cannot start."""
     key: bytes = field(default=b"", repr=False)
     """If the policy seals the output, its file header and key, encrypted for the recipient."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings about the step's inputs, for the step's log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -562,6 +571,9 @@ class ReadRequest:
     view_sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The assets that each of the `views` reads directly. The node needs these for adopted views, whose records omit
     them.
+    """
+    is_waived: bool = False
+    """Whether the user accepts a record without a digest even if it has a gap. This never applies to an export's input.
     """
 
 
@@ -665,6 +677,10 @@ class MaterializationRequest:
     partitioning: Partitioning | None = None
     """How a shared asset is partitioned. The node sends this to the share's recipients, but does not include it in any
     record.
+    """
+    view_sources: list[str] | None = None
+    """If the version is a database view, the assets that it is declared to read, in addition to its recorded inputs.
+    This is stored only on this node and is not included in any record.
     """
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
@@ -38,3 +40,14 @@ def require_governance(core: CoalitionCore) -> Governance:
 def is_asset_governed(core: CoalitionCore, name: str) -> bool:
     """Check whether any of a coalition's policies covers the named asset."""
     return require_governance(core).is_governed(resolve_asset_id(core, name))
+
+
+def list_unrecorded_coalitions(
+    core: CoalitionCore, asset: str, recorded: Container[CoalitionCore]
+) -> list[str]:
+    """Return the names of the coalitions that govern an asset, other than those that have `recorded` its version."""
+    return [
+        coalition.name
+        for coalition in core.coalitions.list_active_cores()
+        if coalition not in recorded and is_asset_governed(coalition, asset)
+    ]

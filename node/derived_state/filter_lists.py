@@ -2,7 +2,7 @@
 
 A list's latest recorded version may be out of date in two cases:
 
-- The list has been in audit mode since that version was recorded.
+- Its record has a blocking gap, for example because the list has been in audit mode since then.
 - The node has since been restored from a backup.
 
 Work that depends on such a list is blocked until the list is materialized again or, in the second case, until the
@@ -15,12 +15,12 @@ from collections.abc import Collection, Iterable
 
 from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.client.step_schemas import CodedReason
+from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
-from comity.node.derived_state.versions import was_in_audit_mode
-from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
@@ -60,14 +60,15 @@ def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | 
     }
 
 
-def find_lists_affected_by_audit_mode(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:
-    """Return the full IDs of the filter lists that have been in audit mode since their latest version was recorded."""
-    ids = sorted({resolve_asset_id(core, name) for name in lists})
-    return [
-        name
-        for name in ids
-        if any(was_in_audit_mode(*record) for record in find_latest_list_records(core, name, realm)[:1])
-    ]
+def find_filter_list_gap(
+    core: CoalitionCore, lists: Iterable[str], realm: str
+) -> tuple[str, RecordGap] | None:
+    """Return the ID of the first filter list whose latest record has a blocking gap, together with that gap."""
+    for name in sorted({resolve_asset_id(core, name) for name in lists}):
+        for record in find_latest_list_records(core, name, realm)[:1]:
+            if gaps := find_record_gaps(*record, only_blocking=True):
+                return name, gaps[0]
+    return None
 
 
 def find_latest_list_records(
@@ -86,25 +87,16 @@ def find_latest_list_records(
 
 
 def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
-    """Refuse if a filter list's latest version predates a period of audit mode, or an unconfirmed restore.
+    """Refuse if a filter list's latest version has a blocking gap, or predates an unconfirmed restore.
 
     Raises:
-        `RequestRefusedError`: with the code `input_without_lineage` for audit mode, or `restore_unconfirmed` for a
+        `RequestRefusedError`: with the code `input_without_lineage` for a gap, or `restore_unconfirmed` for a
             restore.
     """
-    if stale := find_lists_affected_by_audit_mode(core, lists, realm):
-        name, is_in_audit_mode = (
-            format_local_asset_name(core, stale[0]),
-            core.read_audit_mode().covers(stale[0]),
-        )
-        message = (
-            f"The list {name} {'is' if is_in_audit_mode else 'was'} in audit mode, so it may have changed without being"
-            " recorded."
-        )
-        first_step = f"run `comity audit-mode end {quote_for_shell(name)}`, then " if is_in_audit_mode else ""
-        raise RequestRefusedError(
-            "input_without_lineage", message, 409, f"To fix this, {first_step}materialize {name} again."
-        )
+    if stale := find_filter_list_gap(core, lists, realm):
+        name, gap = format_local_asset_name(core, stale[0]), stale[1]
+        message = f"The list {name} may have changed without being recorded: {gap.message}"
+        raise RequestRefusedError("input_without_lineage", message, 409, gap.advice)
     restore = core.restore_state.find_unconfirmed_restore()
     if restore is None:
         return

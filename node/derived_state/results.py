@@ -35,7 +35,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
-from comity.node.derived_state.versions import list_records_across_coalitions, was_in_audit_mode
+from comity.node.derived_state.record_gaps import find_record_gaps
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
 from comity.node.store.rows import Head
@@ -247,8 +248,8 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
         newest = _find_latest_version(core, resolve_asset_id(core, name), version.header.realm)
         if any(permit is None or list_version.header.at >= permit.body.t for _, list_version in newest):
             return f"the list {name} has changed since the permit was issued"
-        if any(was_in_audit_mode(*record) for record in newest):
-            return f"the list {name} may have changed in audit mode since the permit was issued"
+        if any(find_record_gaps(*record, only_blocking=True) for record in newest):
+            return f"the list {name} may have changed without a record since the permit was issued"
     return ""
 
 
@@ -348,9 +349,9 @@ def _explain_changed_filter_list(
                     for _, new in _find_latest_version(core, input_version.body.asset, version.header.realm)
                 ):
                     return f"the list {name} has changed since the permit for {table} was issued"
-                if was_in_audit_mode(core, input_version):
+                if find_record_gaps(core, input_version, only_blocking=True):
                     return (
-                        f"the list {name} may have changed in audit mode since the permit for {table} was"
+                        f"the list {name} may have changed without a record since the permit for {table} was"
                         " issued"
                     )
         pending += [

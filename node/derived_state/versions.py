@@ -1,6 +1,6 @@
 """Looks up the records related to a version, and checks whether the version can be trusted as lineage.
 
-A version can be disqualified by an invalid permit, by reports against it, or by audit mode.
+A version can be disqualified by an invalid permit or by reports against it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,8 @@ from comity.attestation.evaluation.reporting_rights import ReportingRights, may_
 from comity.attestation.evaluation.tally import find_permit_problem
 from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.attestation.state_machines.invalidation import compute_version_adverse_effects
-from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.problems import RequestRefusedError
-from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -53,47 +50,6 @@ def list_intent_execution_records(
     return sorted(own_records, key=lambda record: (record.header.at, record.body.attempt))
 
 
-def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Check whether one of this organization's assets has been in audit mode since `version` was written.
-
-    If so, the asset may have been overwritten without a record. Steps in audit mode also run while the node is down, so
-    the node can never rule that out.
-    """
-    asset = version.body.asset
-    if version.member != core.identity.member:
-        return False
-    records = dict(list_records_across_coalitions(core, version))
-    for coalition in core.coalitions:
-        controls = list(iter_control_records(coalition.store, "audit_mode"))
-        if not controls:
-            continue
-        position = coalition.store.get_row_number(records[coalition].id) if coalition in records else 0
-        modes = parse_audit_mode_records(body.parameters for _, _, body in controls)
-        was_covered = False
-        for (control_position, at, _), mode in zip(controls, modes, strict=True):
-            covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
-            # Positions in a store give the exact order. If the coalition has no record of the version, fall back to
-            # timestamps.
-            is_later = control_position > position if position else at > version.header.at
-            was_covered = (was_covered or covers) if is_later else (bool(position) and covers)
-        if was_covered:
-            return True
-    return core.read_audit_mode().covers(asset)
-
-
-def list_assets_needing_hash(
-    core: CoalitionCore, versions: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]
-) -> list[str]:
-    """Return the assets of the versions that audit mode may have overwritten, so that only a hash identifies them."""
-    if not any(any(iter_control_records(coalition.store, "audit_mode")) for coalition in core.coalitions):
-        return []
-    assets = set[str]()
-    for coalition, version in versions:
-        if version.body.asset not in assets and was_in_audit_mode(coalition, version):
-            assets.add(version.body.asset)
-    return sorted(assets)
-
-
 def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
     """Return the orchestrator run that started producing a version.
 
@@ -122,6 +78,15 @@ def find_original_version(
             break
         version = replaced
     return version
+
+
+def is_derived(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
+    """Check whether a step derived a version, or the version that it was adopted from, from governed inputs."""
+    for coalition, record in list_records_across_coalitions(core, version):
+        original = find_original_version(coalition, record).body
+        if original.inputs and not is_adopted(coalition, original):
+            return True
+    return False
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:

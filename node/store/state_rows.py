@@ -148,6 +148,24 @@ class DatasetRow(TableRow, frozen=True):
     name: str
 
 
+class VersionFactsRow(TableRow, frozen=True):
+    """Local facts about a partition's latest version. See `node/derived_state/record_gaps.py`.
+
+    Attributes:
+        generation: the version that the row describes. The row is ignored once there is a later version.
+        view_sources: if the version is a view, the IDs of the assets that it reads, as JSON. Otherwise empty.
+        has_lost_write: 1 if a pipeline found a later write whose record a restore lost.
+    """
+
+    table = "version_facts"
+    realm: str
+    asset: str
+    partition: str
+    generation: int
+    view_sources: bytes
+    has_lost_write: int
+
+
 class ReturnedColumnsRow(TableRow, frozen=True):
     """The columns that a step most recently returned for an export, as JSON.
 

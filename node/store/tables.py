@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 8
+SCHEMA_VERSION: Final = 9
 """The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -195,6 +195,11 @@ CREATE TABLE sources (asset VARCHAR, source BLOB, at BIGINT, lists VARCHAR, PRIM
 CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
     8: """
 CREATE TABLE returned (member VARCHAR, asset VARCHAR, at BIGINT, note BLOB, PRIMARY KEY (member, asset))""",
+    9: """
+CREATE TABLE version_facts (
+    realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, view_sources BLOB, has_lost_write SMALLINT,
+    PRIMARY KEY (realm, asset, partition)
+)""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -26,8 +26,8 @@ from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
+from comity.node.derived_state.record_gaps import has_record_gap, list_assets_with_gap
 from comity.node.derived_state.version_taints import list_version_taints
-from comity.node.derived_state.versions import list_assets_needing_hash, was_in_audit_mode
 from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.messages.workloads import describe_workload
@@ -160,7 +160,7 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
         "left_out": page.left_out,
         "missing": sorted(missing),
         "complete": not missing and len(page.rows) == len(versions),
-        "may_be_overwritten": was_in_audit_mode(core, first),
+        "may_be_overwritten": has_record_gap(core, first, "audit_mode"),
         "audit_mode_sources": list_audit_mode_sources(core, first),
     }
 
@@ -185,7 +185,7 @@ def list_audit_mode_sources(core: CoalitionCore, version: VerifiedRecord[Materia
                         queue.append(source)
                         yield core, source
 
-    return list_assets_needing_hash(core, itertools.islice(iter_possible_sources(), VIEW_SOURCES_MAX))
+    return list_assets_with_gap(itertools.islice(iter_possible_sources(), VIEW_SOURCES_MAX), "audit_mode")
 
 
 def _find_cross_coalition_sources(

@@ -44,6 +44,7 @@ from comity.node.derived_state.code_reviews import add_review_details_to_needs, 
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
 from comity.node.derived_state.intent_status import find_latest_decision
 from comity.node.derived_state.published_assets import list_partner_assets_in_policy
+from comity.node.derived_state.record_gaps import has_record_gap
 from comity.node.derived_state.record_lookup import (
     ID_DIGITS_MIN,
     find_record_by_id_prefix,
@@ -54,7 +55,7 @@ from comity.node.derived_state.record_lookup import (
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
-from comity.node.derived_state.versions import get_producing_run, list_writer_verifications, was_in_audit_mode
+from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
 from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
 from comity.node.messages.workloads import describe_workload
 from comity.node.store.head_names import build_head_name
@@ -211,7 +212,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         "unvouched": [reason_to_json(convert_cause_to_reason(cause)) for cause in unvouched],
         "governed": _is_governed(core, subject.name) if subject.kind == "asset" else None,
         "observed": subject.kind == "asset" and core.read_audit_mode().covers(subject.name),
-        "may_be_overwritten": newest is not None and was_in_audit_mode(core, newest),
+        "may_be_overwritten": newest is not None and has_record_gap(core, newest, "audit_mode"),
         "audit_mode_sources": list_audit_mode_sources(core, newest) if newest is not None else [],
         "intents": intents,
         "intents_more": len(subject.intents) - len(shown),

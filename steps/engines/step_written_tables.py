@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.steps.enforcement.checking import find_permit_violation
+from comity.steps.enforcement.checking import RowOrigin, find_permit_violation, require_within_permit
 from comity.steps.enforcement.column_names import find_matching_columns, fold_case
 from comity.steps.enforcement.export_checks import get_columns_to_scan, require_allowlist
 from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR, find_allowed_flattened_columns
@@ -188,6 +188,7 @@ def inspect_table_after_step(
             if before.non_empty_columns is None or column in before.non_empty_columns
         ]
         versions: dict[str, MeasuredVersion] = {}
+        obstacle = _find_hidden_rows_reason(engine, name)
         for partition, partition_filter in partitions.items():
             rows, is_own, content = (
                 target.build_partition_subquery(partition_filter),
@@ -204,12 +205,49 @@ def inspect_table_after_step(
                 columns=columns,
                 older_columns=older if keeps_rows else (),
                 dataset=engine.get_dataset(name),
+                is_view=obstacle == "view",
                 subjects=EngineRows(engine, rows, "written").collect_subjects(subject) if subject else None,
             )
             versions[partition] = mark_older_rows(content, has_older_rows=keeps_rows)
     for table in stored:
         target.warn(*clear_statistics(table.source, table, permitted))
     return versions
+
+
+def is_view(target: ConnectedTable) -> bool:
+    """Check whether a declared table is a view. Raises `EngineFailedError` if the engine fails."""
+    with target.engine.open_read_transaction(f"Cannot read {target}"):
+        name = target.engine.find_table(target.name)
+        return name is not None and _find_hidden_rows_reason(target.engine, name) == "view"
+
+
+def require_existing_columns_permitted(
+    target: ConnectedTable, permitted: PermittedOutput, others: Iterable[str]
+) -> None:
+    """Check the columns of an existing table and its child tables, including the PII scan, without changing anything.
+
+    Raises the same errors as `inspect_table_before_step`.
+    """
+    with target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True):
+        if (name := target.engine.find_table(target.name)) is not None:
+            _check_table_and_children(target, name, permitted, {}, others)
+
+
+def require_existing_rows_permitted(
+    target: ConnectedTable, permitted: PermittedOutput, partition_filter: PartitionFilter
+) -> None:
+    """Check that the existing rows of a partition prove all of a permit's obligations.
+
+    Raises the same errors as `inspect_table_before_step`.
+    """
+    if not permitted.obligations:
+        return
+    engine = target.engine
+    with _open_inspection_transaction(target, permitted):
+        if (name := engine.find_table(target.name)) is not None:
+            _require_visible_rows(engine, name)
+            rows = target.build_partition_subquery(partition_filter)
+            require_within_permit(_WrittenRows(engine, name, "", rows, "older"), permitted)
 
 
 def _measure_partitions(
@@ -435,11 +473,13 @@ class _WrittenRows(EngineRows):
     accordingly. They also store nested lists in child tables. For a child table, `path` identifies the list.
     """
 
-    def __init__(self, engine: Engine, table: TableName, path: str, rows: str = "") -> None:
+    def __init__(
+        self, engine: Engine, table: TableName, path: str, rows: str = "", origin: RowOrigin = "written"
+    ) -> None:
         super().__init__(
             engine,
             rows or engine.quote_table_name(table),
-            "written",
+            origin,
             f"Table {engine.quote_table_name(table)}",
         )
         self.table, self.path = table, path

@@ -3,7 +3,8 @@
 1. Request: `permit_requests.request_decision` submits the intent and waits for the decision.
 2. Verify: `StepLifecycle.read_input` hashes an input and has the node check it before anything is parsed. A sealed
    input is then decrypted with a key from its writer (see `steps/lifecycle/keys.py`).
-3. Start: `StepLifecycle.start` has the node record that the work is starting. Only then may the step's code run.
+3. Start: `StepLifecycle.start` presents the evidence for each input (see `steps/lifecycle/input_evidence.py`), and has
+   the node record that the work is starting. Only then may the step's code run.
 4. Write: `OutputWriter.prepare_result` searches the step's result for copies of input columns that have a class (see
    `steps/lifecycle/column_copies.py`). If it finds any, it requests a second decision (see
    `steps/lifecycle/second_intent.py`). It then removes what the permit withholds.

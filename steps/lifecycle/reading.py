@@ -27,6 +27,7 @@ def read_verified_version(
     response: StepResponse | None = None,
     *,
     to_check: bool = False,
+    is_waived: bool = False,
 ) -> StoredVersion[C]:
     """Return the stored version of a partition, after the node has verified it against its record.
 
@@ -37,6 +38,7 @@ def read_verified_version(
         response: The decision for the reading step, or `None` for a read outside of any step.
         to_check: Whether the version is read only to run a data quality check. Such a read is allowed even if the
             version has failed an earlier check.
+        is_waived: Whether the user accepts a record without a digest even if it has a gap.
 
     Raises:
         `ReadRefused`: if the node accepts no version, or denies the request.
@@ -53,6 +55,7 @@ def read_verified_version(
             partition=partition,
             sidecar=base64.b64encode(version.sidecar).decode("ascii"),
             to_check=to_check,
+            is_waived=is_waived,
             fetched=version.fetched,
             realm=response.apart if response is not None else "",
         )

@@ -27,6 +27,7 @@ from comity.node.client import (
 )
 from comity.node.client.key_transport import KeysByHeader
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
+from comity.node.client.stored_data_schemas import InputEvidence
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
 from comity.protocol.decision_inputs.value_obligations import COARSER, LIST_FILTERS, OWN, PSEUDONYM
@@ -35,7 +36,13 @@ from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.enforcement.export_checks import looks_like_email
 from comity.steps.enforcement.obligations import RestrictedTable, is_uninspected_export
-from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError, StepRefused, translate_node_error
+from comity.steps.lifecycle.errors import (
+    DENIAL_ERRORS,
+    ReadRefused,
+    StepError,
+    StepRefused,
+    translate_node_error,
+)
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, WAIT_SLICE_S
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -59,6 +66,7 @@ def start_outputs(
     is_continuation: bool = False,
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
+    evidence: Sequence[InputEvidence] = (),
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record that work on some outputs is starting.
 
@@ -72,6 +80,7 @@ def start_outputs(
         is_continuation: Whether an earlier part of the step may already have started these outputs.
         exchange_copy_assets: The assets whose copies for partners are made only by Comity, from the asset's store.
         sealing: A pair of the assets whose stores support sealing, and the keyring that decrypts those assets' keys.
+        evidence: The evidence for the step's inputs, which the node checks before the first start under an intent.
 
     Returns:
         The node's latest response, and the started outputs keyed by asset and partition.
@@ -100,7 +109,8 @@ def start_outputs(
         )
         keyring = _get_sealing_keyring(first.asset, response, sealing)
         recipient = keyring.build_recipient() if keyring else None
-        start = replace(start, copies=first.asset in exchange_copy_assets, recipient=recipient)
+        inputs = [] if position else list(evidence)
+        start = replace(start, copies=first.asset in exchange_copy_assets, recipient=recipient, inputs=inputs)
         try:
             if intent_of_values != response.intent:
                 values = _fetch_keys_and_lists(client, request, response, outputs)
@@ -121,6 +131,8 @@ def start_outputs(
             if response.intent != previous.intent:
                 position = 0
             continue
+        for warning in start_response.warnings:
+            client.warn(warning)
         for output, started in zip(batch, (start_response, *start_response.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
             permitted = replace(output, values=values)
@@ -162,6 +174,8 @@ def _build_start_error(
     If the request failed because the decision on the step has changed, fetch the new decision so that the error can
     list its causes.
     """
+    if error.code == "content_changed":
+        return translate_node_error(ReadRefused, "Cannot verify the step's inputs", error, response)
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
             response = client.get_step(response.intent, 0.0)
@@ -272,6 +286,8 @@ class StartedOutput:
     sealing_keys: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
     """The header and key with which the output is sealed. It is empty if the output isn't sealed."""
     partitioning: Partitioning | None = None
+    view_sources: Sequence[str] | None = None
+    """The assets that the output reads, if the orchestrator declares it as a view."""
 
     @property
     def is_shared(self) -> bool:
@@ -300,9 +316,13 @@ class StartedOutput:
         self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
     ) -> MaterializationRequest:
         """Build the request to record a version that can be committed, including what Comity removed from it."""
-        fields = self._build_common_fields(measured)
+        fields, is_view = (
+            self._build_common_fields(measured),
+            measured.is_view or self.view_sources is not None,
+        )
         return MaterializationRequest(
             **fields,
+            view_sources=list(self.view_sources or ()) if is_view else None,
             duration_ms=duration_ms,
             withheld=list(restricted.withheld if restricted is not None else ()),
             columns_withheld=_redact_withheld_column_names(restricted.columns_withheld)

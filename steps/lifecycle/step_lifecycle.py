@@ -35,6 +35,7 @@ from comity.steps.lifecycle import versions
 from comity.steps.lifecycle.column_copies import ColumnCopyDetector, reject_mixed_columns
 from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, translate_node_error
 from comity.steps.lifecycle.exports import StepExports, report_table_columns
+from comity.steps.lifecycle.input_evidence import InputFacts, check_evidence_for_older_node
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, report_refusal, request_new_permit
 from comity.steps.lifecycle.reading import decrypt_version, read_verified_version
@@ -109,6 +110,10 @@ class StepLifecycle:
     """The full asset ID and partition of each output that has been recorded."""
     project: Path | None = None
     """The directory of the step's code, for when `code` doesn't provide it."""
+    input_facts: InputFacts = field(default_factory=InputFacts)
+    """What the runner knows about its inputs, from which `start` builds the evidence for the node."""
+    view_outputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The sources of each output that the orchestrator declares as a view, keyed by the output's full ID."""
     _exports: StepExports | None = field(default=None, repr=False)
     _copy_detector: ColumnCopyDetector | None = field(default=None, repr=False)
     _intermediate_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
@@ -245,7 +250,12 @@ class StepLifecycle:
         `reading.read_verified_version` and `reading.decrypt_version` propagate.
         """
         version = read_verified_version(
-            lambda: self.client, asset, partition, self.response, to_check=self._is_check_only
+            lambda: self.client,
+            asset,
+            partition,
+            self.response,
+            to_check=self._is_check_only,
+            is_waived=self.input_facts.is_waived,
         )
         if version.sealed is not None and self._is_check_only:
             header, _ = version.sealed
@@ -401,6 +411,7 @@ class StepLifecycle:
         Raises:
             `StepRefused`: if the code has changed since the intent was submitted, the node denies a key or the start,
                 or the permit has expired and the new decision doesn't allow the same work.
+            `ReadRefused`: if an input isn't hashed, and its data may have been written after its record.
             `StepDeferred`: if the writer of a sealed input doesn't respond.
             `NodeUnavailable`: if the node doesn't respond.
         """
@@ -413,6 +424,10 @@ class StepLifecycle:
                     " updated code."
                 )
                 raise StepRefused(text, [exc.cause], self.response) from exc
+        governed = filter(self.should_verify_input, sorted({entry.asset for entry in self.request.inputs}))
+        evidence = self.input_facts.build_evidence(governed, {asset for asset, _ in self.reads})
+        if not self.response.checks_evidence:
+            check_evidence_for_older_node(self.client, self.request, self.response, evidence)
         # Fetch the keys now, because they are provided only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
         self.response, self._started_outputs = start_outputs(
@@ -424,6 +439,7 @@ class StepLifecycle:
             is_continuation=is_continuation,
             exchange_copy_assets=self.exchange_copy_assets,
             sealing=(self.sealable_assets, self.keyring),
+            evidence=evidence,
         )
         self._started_at = time.monotonic()
         self._loaded_files = LoadedFileMonitor() if self.code is not None else None
@@ -439,6 +455,7 @@ class StepLifecycle:
             started,
             permitted=self.exports.apply_local_settings(started.permitted),
             partitioning=self.partitionings.get(output.asset),
+            view_sources=self.view_outputs.get(output.asset),
         )
 
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:

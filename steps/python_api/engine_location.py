@@ -5,6 +5,7 @@ It also refuses a query that reads governed tables that the step doesn't declare
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -12,6 +13,8 @@ from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
+from comity.node.client.stored_data_schemas import WriteEvidence
+from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.engines.adapters.spark import SparkEngine
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
@@ -24,6 +27,7 @@ from comity.steps.engines.step_written_tables import (
     TableStateBeforeStep,
     inspect_table_after_step,
     inspect_table_before_step,
+    is_view,
     require_checkable,
 )
 from comity.steps.engines.table import Query, Table
@@ -37,7 +41,7 @@ from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
+from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import convert_to_arrow
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
 
@@ -67,6 +71,9 @@ class EngineTableLocation(AssetLocation):
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
             is_verified = self.is_partner_asset or lifecycle.should_verify_input(self.name)
             media_type = lifecycle.fetch_recorded_media_type(self.name, partition) if is_verified else ""
+            if is_verified and not media_type and not lifecycle.has_started and self._is_view():
+                # The node knows the view's sources from its record.
+                lifecycle.input_facts.writes[self.name] = WriteEvidence({self.name: []})
             if not (loads or media_type):
                 return UNBOUND, UNREAD
             if loads and partition and not self._partition_filter:
@@ -80,6 +87,12 @@ class EngineTableLocation(AssetLocation):
                 return measure_for_verification(target, self._partition_filter, media_type), UNREAD
 
         return ProjectStoreInput(self.name, measure_partition, partners=self.is_partner_asset)
+
+    def _is_view(self) -> bool:
+        """Check whether the table is a view, which the node doesn't know for versions from before 0.7.0."""
+        with contextlib.suppress(FileError, ConfigError), open_table(self._table, self.asset.name) as target:
+            return is_view(target)
+        return False
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         return convert_to_arrow(version.content)

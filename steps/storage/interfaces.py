@@ -142,6 +142,8 @@ class MeasuredVersion:
     """The digest and size of a directory including the files created by Finder or Explorer, which is what releases up
     to 0.5.0 recorded.
     """
+    is_view: bool = field(default=False, compare=False)
+    """Whether the data is a database view, whose rows change with its sources."""
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")

@@ -48,16 +48,17 @@ from comity.attestation.state_machines.requester import PermitNarrowed
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
+from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.derived_state import step_responses
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
 from comity.node.derived_state.exports import list_closed_input_assets
+from comity.node.derived_state.record_gaps import list_assets_with_gap
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
 from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
 from comity.node.derived_state.shares import list_sharing_coalitions
-from comity.node.derived_state.versions import list_assets_needing_hash
 from comity.node.intents.deciding import intent_submission, joint_decision
 from comity.node.intents.deciding.follow_up_intents import register_second_intent, resume_second_intent_drafts
 from comity.node.intents.deciding.joint_decision import (
@@ -251,6 +252,9 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         version.body.asset for coalition_core, version in all_inputs if is_sealed(coalition_core, version)
     )
     has_list = any(output.has_allowlist for output in combined.outputs)
+    has_used_audit_mode = any(
+        any(iter_control_records(coalition.store, "audit_mode")) for coalition in responses[0].core.coalitions
+    )
     return replace(
         combined,
         sealed=sorted(outputs),
@@ -258,7 +262,8 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         salted=sorted(find_outputs_to_salt(step)),
         shared=_list_shared_outputs(combined, responses[0].core),
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
-        inputs_needing_hash=list_assets_needing_hash(responses[0].core, all_inputs),
+        checks_evidence=True,
+        inputs_needing_hash=list_assets_with_gap(all_inputs, "audit_mode") if has_used_audit_mode else [],
         restore_periods=[
             (entry.backup, entry.at) for entry in responses[0].core.restore_state.read_restores()
         ],

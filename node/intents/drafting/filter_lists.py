@@ -19,7 +19,7 @@ from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.filter_lists import (
     collect_applied_restrictions,
-    find_lists_affected_by_audit_mode,
+    find_filter_list_gap,
     get_filter_list_ids,
     require_current_filter_lists,
 )
@@ -169,9 +169,7 @@ def require_step_filter_lists_current(
         return
     realm = predict_environment(core, request.credential, request.ticket)
     if not is_restored:
-        if find_lists_affected_by_audit_mode(
-            core, (name for lists in names.values() for name in lists), realm
-        ):
+        if find_filter_list_gap(core, (name for lists in names.values() for name in lists), realm):
             require_current_filter_lists(core, get_filter_list_ids(core, obligations) - names.keys(), realm)
         return
     slots = ((resolve_asset_id(core, version.asset), version.partition) for version in request.inputs)

@@ -19,10 +19,10 @@ from comity.node.client.governance_schemas import DeletionRequest, DeletionRespo
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import is_asset_governed
+from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.versions import (
     get_version_record,
     list_records_across_coalitions,
-    was_in_audit_mode,
 )
 from comity.protocol.bodies.execution import Observation, Verification
 from comity.protocol.serialization.verified import AnyRecord
@@ -140,7 +140,9 @@ def describe_out_of_date_version(
     is_governed = any(
         is_asset_governed(coalition, body.asset) for coalition in core.coalitions.list_active_cores()
     )
-    may_be_replaced = location != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
+    may_be_replaced = location != EXCHANGE and (
+        not is_governed or bool(find_record_gaps(core, version, only_blocking=True))
+    )
     digest = body.content.digest.hex()
     return OutOfDateVersion(
         body.asset,

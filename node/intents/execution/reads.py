@@ -16,8 +16,8 @@ from comity.node.access_checks.authorization import (
     authorize_access,
     iter_unmet_conditions,
 )
-from comity.node.access_checks.request import AccessRequest
-from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.access_checks.request import AccessRequest, list_step_permits
+from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
 from comity.node.client.step_schemas import (
     UNKNOWN_RECORDS_MAX,
     CodedReason,
@@ -25,21 +25,22 @@ from comity.node.client.step_schemas import (
     ReadResponse,
     UnknownRecordsRequest,
 )
+from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.core.heads import find_latest_heads, list_effective_heads
-from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
+from comity.node.derived_state.assets import list_unrecorded_coalitions, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps
 from comity.node.derived_state.shares import get_transfer_media_type
 from comity.node.derived_state.versions import (
-    find_original_version,
     get_producing_run,
     is_adopted,
-    was_in_audit_mode,
+    is_derived,
 )
+from comity.node.intents.execution.input_evidence import GAP_CAUSE, format_gap_refusal, list_export_inputs
 from comity.node.intents.execution.sidecars import build_sidecar, import_sidecar
-from comity.node.intents.execution.view_sources import iter_changed_view_sources
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import DecodeError
@@ -55,7 +56,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
 
     - The bytes match the version's record, and the version's lineage verifies.
     - The version is neither invalidated nor out of date after a consent withdrawal.
-    - If no digest is compared, the asset hasn't been in audit mode since the version was written.
+    - If no digest is compared, the record has no blocking gap, or the user has waived that check.
     - The version has no failed check. This condition is waived for an asset check that runs without an intent.
 
     Otherwise, the response rejects the read and gives a cause. As a side effect, the node stores any valid records from
@@ -92,25 +93,42 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
             raise
         return ReadResponse(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
     responses = list(_verify_bytes(grant, request, digest, sidecar_version))
-    changed = sorted(set(iter_changed_view_sources(core, request, versions))) if request.views else []
-    if refusal := next((response for response in responses if not response.admitted), None):
-        needs_rebuild = not request.intent and any(_needs_rebuild(*version) for version in versions)
-        return replace(refusal, changed_sources=changed, needs_rebuild=needs_rebuild)
-    if not responses[0].bound and was_in_audit_mode(*versions[0]):
-        message = (
-            f"{asset} may have been overwritten in audit mode since its latest record, which has no content"
-            " hash to compare. Once audit mode has ended, rematerialize it, or adopt it if it is external"
-        )
-        cause = CodedReason("content_changed", {"asset": asset}, message=message)
-        return replace(responses[0], admitted=False, causes=[cause], sidecar="", changed_sources=changed)
-    unrecorded = [
-        coalition.name
-        for coalition in core.coalitions.list_active_cores()
-        if coalition not in expected and is_asset_governed(coalition, asset)
-    ]
-    needs_adoption = not request.intent and _needs_new_adoption(*versions[0])
+    response = next((each for each in responses if not each.admitted), responses[0])
+    if response.admitted:
+        unrecorded = list_unrecorded_coalitions(core, asset, expected)
+        response = replace(response, unrecorded_in=unrecorded)
+    if request.intent and response.bound and not request.views:
+        return response
+    return _apply_gaps(*versions[0], request, response)
+
+
+def _apply_gaps(
+    core: CoalitionCore,
+    version: VerifiedRecord[MaterializationRecord],
+    request: ReadRequest,
+    response: ReadResponse,
+) -> ReadResponse:
+    """Reject an unhashed read of a record with a blocking gap, and fill in the response fields that describe gaps."""
+    views = {name: request.view_sources.get(name, []) for name in request.views}
+    known = KnownWrites.from_evidence(core, WriteEvidence(views))
+    gaps = find_record_gaps(core, version, known, only_blocking=True)
+    is_overwritten = not request.intent and any(gap.kind != "view_source" for gap in gaps)
+    response = replace(
+        response,
+        changed_sources=[gap.asset for gap in gaps if gap.kind == "view_source"],
+        needs_adoption=is_overwritten and response.admitted and is_adopted(core, version.body),
+        needs_rebuild=is_overwritten and not response.admitted and is_derived(core, version),
+    )
+    if not gaps or not response.admitted or response.bound:
+        return response
+    if request.is_waived and request.intent:
+        permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
+        if version.body.asset not in list_export_inputs(permits):
+            return response
+    message = format_clause(format_gap_refusal(gaps[0], is_waived=request.is_waived), gaps[0].advice)
+    cause = CodedReason(GAP_CAUSE, {"asset": version.body.asset}, message=message)
     return replace(
-        responses[0], unrecorded_in=unrecorded, changed_sources=changed, needs_adoption=needs_adoption
+        response, admitted=False, causes=[cause], sidecar="", unrecorded_in=[], needs_adoption=False
     )
 
 
@@ -122,19 +140,6 @@ def list_unknown_records(core: CoalitionCore, request: UnknownRecordsRequest) ->
     for coalition in core.coalitions:
         unknown -= coalition.store.find_existing_ids(unknown)
     return sorted(record.hex() for record in unknown)
-
-
-def _needs_rebuild(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Check whether a step derived an asset from governed inputs, and the asset has since been in audit mode."""
-    if not was_in_audit_mode(core, version):
-        return False
-    original = find_original_version(core, version).body
-    return bool(original.inputs) and not is_adopted(core, original)
-
-
-def _needs_new_adoption(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Check whether an adopted version has since been in audit mode. Adopting any other would discard its lineage."""
-    return is_adopted(core, version.body) and was_in_audit_mode(core, version)
 
 
 def _resolve_expected_version(

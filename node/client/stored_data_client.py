@@ -1,0 +1,66 @@
+"""The client that `comity adopt` and `comity inspect` use to compare stored data with the node's records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TypeVar
+
+from comity.node.client.derived_client import DerivedClient
+from comity.node.client.node_client import NodeClient
+from comity.node.client.stored_data_schemas import (
+    PARTITIONS_PER_REQUEST_MAX,
+    AdoptionCandidate,
+    AdoptionPlan,
+    AdoptionPlanRequest,
+    InspectionResult,
+    InspectionsRequest,
+    InspectionsResponse,
+    LatestRecord,
+    LatestRecordsRequest,
+    PartitionName,
+    ProjectGraph,
+)
+
+T = TypeVar("T")
+
+
+def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
+    size = PARTITIONS_PER_REQUEST_MAX
+    return (list(items[start : start + size]) for start in range(0, len(items), size))
+
+
+class StoredDataClient(DerivedClient):
+    """A client for one environment's stored data. Its methods accept any number of partitions."""
+
+    def __init__(self, client: NodeClient, realm: str) -> None:
+        super().__init__(client)
+        self.realm = realm
+
+    def list_latest_records(self, partitions: Sequence[PartitionName]) -> list[LatestRecord]:
+        """Return the latest record of each partition, in the same order."""
+        requests = (LatestRecordsRequest(part, self.realm) for part in _split_for_requests(partitions))
+        return [
+            record
+            for request in requests
+            for record in self._post("/v1/latest-records", request, list[LatestRecord])
+        ]
+
+    def plan_adoption(
+        self, candidates: Sequence[AdoptionCandidate], graph: ProjectGraph
+    ) -> list[AdoptionPlan]:
+        """Return the node's plan for each candidate, in the same order."""
+        requests = (AdoptionPlanRequest(part, graph, self.realm) for part in _split_for_requests(candidates))
+        return [
+            plan
+            for request in requests
+            for plan in self._post("/v1/adoption-plans", request, list[AdoptionPlan])
+        ]
+
+    def report_inspections(self, results: Sequence[InspectionResult]) -> list[PartitionName]:
+        """Report the results of an inspection, and return the partitions whose results the node ignored."""
+        requests = (InspectionsRequest(part, self.realm) for part in _split_for_requests(results))
+        return [
+            ignored
+            for request in requests
+            for ignored in self._post("/v1/inspections", request, InspectionsResponse).ignored
+        ]

@@ -1,0 +1,380 @@
+"""Finds the gaps in a record: the reasons to think that the asset's data was written after the record.
+
+A record describes one write, not the table forever. A step may rely on a record only if a hash matched, the record has
+no blocking gap, or the user waived the check. Reads, starts, filter lists, adoption, and everything that displays a
+version get their answer from `find_record_gaps`.
+
+A gap is local state, not an invalidation. The version was correct when it was written, so its downstream versions
+aren't tainted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+import msgspec
+
+from comity.node.client.audit_mode_file import AuditModePatterns
+from comity.node.client.stored_data_schemas import GapKind, RecordGap, WriteEvidence
+from comity.node.core.control_records import iter_control_records
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import find_latest_heads, list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
+from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
+from comity.node.derived_state.versions import (
+    find_original_version,
+    get_version_record,
+    is_adopted,
+    list_intent_execution_records,
+    list_records_across_coalitions,
+)
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.store.state_rows import VersionFactsRow
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
+from comity.protocol.serialization.verified import VerifiedRecord
+
+Version: TypeAlias = VerifiedRecord[MaterializationRecord]
+LATER_INTENTS_MAX: Final = 16
+"""The number of an asset's newest intents that are searched for an unfinished start."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownWrites:
+    """A pipeline's `WriteEvidence`, with fully qualified asset IDs."""
+
+    view_sources: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    lost_writes: frozenset[tuple[str, str]] = frozenset()
+
+    @staticmethod
+    def from_evidence(core: CoalitionCore, evidence: WriteEvidence) -> KnownWrites:
+        view_sources = {
+            resolve_asset_id(core, view): [resolve_asset_id(core, name) for name in sources]
+            for view, sources in evidence.view_sources.items()
+        }
+        lost = ((resolve_asset_id(core, write.asset), write.partition) for write in evidence.lost_writes)
+        return KnownWrites(view_sources, frozenset(lost))
+
+
+NO_KNOWN_WRITES: Final = KnownWrites()
+
+
+def find_record_gaps(
+    core: CoalitionCore,
+    version: Version,
+    known: KnownWrites = NO_KNOWN_WRITES,
+    *,
+    only_blocking: bool = False,
+    except_intent: bytes = b"",
+) -> list[RecordGap]:
+    """Return the gaps in a version's record, with the blocking gaps first. A partner's version has none.
+
+    Args:
+        known: What the calling pipeline knows in addition to the node.
+        only_blocking: Whether to skip the search for gaps that only warn, which takes longer.
+        except_intent: The caller's own intent, whose starts aren't gaps.
+    """
+    if version.member != core.identity.member:
+        return []
+    asset = version.body.asset
+    found: list[tuple[GapKind, str]] = [(kind, asset) for kind in _iter_overwrites(core, version, known)]
+    found += [("view_source", source) for source in sorted(set(_iter_changed_sources(core, version, known)))]
+    if not only_blocking:
+        if _has_unfinished_start(core, version, except_intent):
+            found.append(("unfinished_start", asset))
+        if _predates_restore(core, version) and ("lost_write", asset) not in found:
+            found.append(("restore", asset))
+    return [_describe_gap(core, version, kind, culprit) for kind, culprit in found]
+
+
+def has_record_gap(core: CoalitionCore, version: Version, kind: GapKind) -> bool:
+    gaps = find_record_gaps(core, version, only_blocking=kind not in ("unfinished_start", "restore"))
+    return any(gap.kind == kind for gap in gaps)
+
+
+def list_assets_with_gap(versions: Iterable[tuple[CoalitionCore, Version]], kind: GapKind) -> list[str]:
+    """Return the assets of the versions that have a certain kind of gap."""
+    assets = set[str]()
+    for core, version in versions:
+        if version.body.asset not in assets and has_record_gap(core, version, kind):
+            assets.add(version.body.asset)
+    return sorted(assets)
+
+
+# What the node remembers
+
+
+def remember_view(core: CoalitionCore, version_id: bytes, sources: Sequence[str]) -> None:
+    """Save that a new version is a view of `sources`, which its record doesn't say, for readers that can't tell."""
+    ids = sorted(resolve_asset_id(core, name) for name in sources)
+    version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
+    _save_facts(core, version, msgspec.json.encode(ids), has_lost_write=False)
+
+
+def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) -> None:
+    """Save the lost writes that a pipeline has found, for readers and commands that have no event log."""
+    for asset, partition in known.lost_writes:
+        for coalition, version in list_latest_versions(core, asset, partition, realm)[:1]:
+            if version.header.realm == realm and _predates_restore(coalition, version):
+                facts = _find_facts(core, version)
+                _save_facts(core, version, facts.view_sources if facts else b"", has_lost_write=True)
+
+
+def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, has_lost_write: bool) -> None:
+    body = version.body
+    core.coalitions.first.store.save(
+        VersionFactsRow(
+            version.header.realm,
+            body.asset,
+            body.partition,
+            body.generation,
+            view_sources,
+            int(has_lost_write),
+        )
+    )
+
+
+def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None:
+    body = version.body
+    row = core.coalitions.first.store.find(VersionFactsRow, version.header.realm, body.asset, body.partition)
+    return row if row is not None and row.generation == body.generation else None
+
+
+def list_latest_versions(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> list[tuple[CoalitionCore, Version]]:
+    """Return the record of a partition's latest version in each coalition that has one, starting with shared ones."""
+    heads = find_latest_heads(core.coalitions, asset, partition, realm)
+    versions = [
+        (coalition, version)
+        for coalition, head in heads.items()
+        for version in coalition.record_set.get_all([head], MaterializationRecord)
+    ]
+    return sorted(versions, key=lambda pair: pair[0].is_sole_member)
+
+
+# Writes to the asset itself
+
+
+def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[GapKind]:
+    if _was_in_audit_mode(core, version):
+        yield "audit_mode"
+    if _predates_restore(core, version):
+        facts = _find_facts(core, version)
+        if (version.body.asset, version.body.partition) in known.lost_writes or (
+            facts and facts.has_lost_write
+        ):
+            yield "lost_write"
+
+
+def _was_in_audit_mode(core: CoalitionCore, version: Version) -> bool:
+    """Check whether one of this organization's assets has been in audit mode since `version` was written.
+
+    If so, the asset may have been overwritten without a record. Steps in audit mode also run while the node is down, so
+    the node can never rule that out.
+    """
+    asset = version.body.asset
+    if version.member != core.identity.member:
+        return False
+    for coalition in core.coalitions:
+        controls = list(iter_control_records(coalition.store, "audit_mode"))
+        if not controls:
+            continue
+        records = dict(list_records_across_coalitions(core, version))
+        position = coalition.store.get_row_number(records[coalition].id) if coalition in records else 0
+        modes = parse_audit_mode_records(body.parameters for _, _, body in controls)
+        was_covered = False
+        for (control_position, at, _), mode in zip(controls, modes, strict=True):
+            covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
+            # Positions in a store give the exact order. If the coalition has no record of the version, fall back to
+            # timestamps.
+            is_later = control_position > position if position else at > version.header.at
+            was_covered = (was_covered or covers) if is_later else (bool(position) and covers)
+        if was_covered:
+            return True
+    return core.read_audit_mode().covers(asset)
+
+
+def _predates_restore(core: CoalitionCore, version: Version) -> bool:
+    restores = core.restore_state.read_restores()
+    is_own = version.member == core.identity.member
+    return is_own and bool(restores) and not restores[-1].is_before_record(version.record)
+
+
+def _has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
+    """Check whether a step has started to write a later version, and has recorded no result."""
+    body, own_intent = version.body, core.record_set.get(version.body.intent, Intent)
+    since = own_intent.header.at if own_intent is not None else version.header.at
+    candidates = core.store.find_intent_ids(
+        core.coalition,
+        asset=body.asset,
+        partition=body.partition,
+        member=version.member,
+        since=since,
+        limit=LATER_INTENTS_MAX,
+    )
+    for intent in core.record_set.get_all(set(candidates) - {body.intent, except_intent}, Intent):
+        if intent.header.realm != version.header.realm or intent.body.run.is_adoption:
+            continue
+        items = (item for group in intent.body.classes if group.asset == body.asset for item in group.items)
+        if not any(item.partition == body.partition and item.generation > body.generation for item in items):
+            continue
+        started, finished = set[bytes](), set[bytes]()
+        for record in list_intent_execution_records(core, intent.id):
+            if record.body.asset != body.asset:
+                continue
+            if isinstance(record.body, Start):
+                started.update([record.id] if record.body.covers(body.partition) else ())
+            elif record.body.partition == body.partition:
+                finished.add(record.body.start)
+        if started - finished:
+            return True
+    return False
+
+
+# Writes to the sources of a view, which stores no rows of its own
+
+
+def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> set[str]:
+    """Return every asset that a view reads, directly or through other views. The set is empty for a table."""
+    return {asset for asset, _ in _iter_view_sources(core, version, known)}
+
+
+def _iter_changed_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[str]:
+    return (asset for asset, is_changed in _iter_view_sources(core, version, known) if is_changed)
+
+
+def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
+    """Return the sources that a view's project declares, or `None` if the version isn't known to be a view."""
+    facts = _find_facts(core, version) if version.body.content.bound_by else None
+    remembered = (
+        msgspec.json.decode(facts.view_sources, type=list[str]) if facts and facts.view_sources else None
+    )
+    declared = known.view_sources.get(version.body.asset)
+    return (
+        None if declared is None and remembered is None else sorted({*(declared or ()), *(remembered or ())})
+    )
+
+
+def _iter_view_sources(
+    core: CoalitionCore, version: Version, known: KnownWrites
+) -> Iterator[tuple[str, bool]]:
+    """Yield each source of a view and of the views that it reads, and whether it may have changed since then."""
+    pending, seen = [(core, version)], set[bytes]()
+    while pending:
+        coalition, view = pending.pop()
+        if view.id in seen or (declared := _find_declared_sources(coalition, view, known)) is None:
+            continue
+        seen.add(view.id)
+        view = find_original_version(coalition, view)
+        recorded: dict[str, list[Version]] = {}
+        if not is_adopted(coalition, view.body):
+            for source in coalition.record_set.get_all(set(view.body.inputs), MaterializationRecord):
+                recorded.setdefault(source.body.asset, []).append(source)
+        for asset in sorted({*recorded, *declared} - {view.body.asset}):
+            latest, is_changed = _compare_source(coalition, view, asset, recorded.get(asset, ()))
+            is_changed = (
+                is_changed
+                or any(any(_iter_overwrites(owner, source, known)) for owner, source in latest)
+                or (_predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known))
+            )
+            yield asset, is_changed
+            pending += [] if is_changed else latest
+
+
+def _compare_source(
+    core: CoalitionCore, view: Version, asset: str, recorded: Sequence[Version]
+) -> tuple[list[tuple[CoalitionCore, Version]], bool]:
+    """Return the latest versions that a view reads from one source, and whether any is newer than the view.
+
+    `recorded` contains the versions of the source that the view's record lists. An adopted view lists none.
+    """
+    realm = view.header.realm
+    if recorded and view.body.partition:
+        partitions = {source.body.partition for source in recorded}
+    else:
+        partitions = {
+            head.partition
+            for coalition in core.coalitions
+            for head in list_effective_heads(coalition, asset, None, realm)
+        }
+    latest = [pair for key in sorted(partitions) for pair in list_latest_versions(core, asset, key, realm)]
+    if not latest:
+        is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
+        return [], is_governed or bool(recorded)
+    if not {source.id for source in recorded} <= {source.id for _, source in latest}:
+        return latest, True
+    listed = {source.body.partition for source in recorded}
+    unlisted = (pair for pair in latest if pair[1].body.partition not in listed)
+    return latest, any(_is_written_after(pair, (core, view)) for pair in unlisted)
+
+
+def _has_unrecorded_lost_write(
+    asset: str, latest: Sequence[tuple[CoalitionCore, Version]], known: KnownWrites
+) -> bool:
+    """Check whether a restore lost the only record of one of an asset's partitions."""
+    recorded = {version.body.partition for _, version in latest}
+    return any(name == asset and partition not in recorded for name, partition in known.lost_writes)
+
+
+def _is_written_after(source: tuple[CoalitionCore, Version], view: tuple[CoalitionCore, Version]) -> bool:
+    """Check whether a source's version changed its data after a view was recorded.
+
+    The first adoption of the source isn't a change, so it doesn't matter which of the two was adopted first.
+    """
+    coalition, version = source
+    if version.body.previous is None and is_adopted(coalition, version.body):
+        return False
+    view_records = dict(list_records_across_coalitions(*view))
+    for shared, record in list_records_across_coalitions(coalition, version):
+        if shared in view_records:
+            return shared.store.get_row_number(record.id) > shared.store.get_row_number(
+                view_records[shared].id
+            )
+    # Timestamps have whole seconds, so they are used only if no store has both records.
+    return version.header.at >= view[1].header.at
+
+
+# Messages
+
+
+def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind, culprit: str) -> RecordGap:
+    name, other = format_local_asset_name(core, version.body.asset), format_local_asset_name(core, culprit)
+    label = f"{name} (partition {version.body.partition})" if version.body.partition else name
+    rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
+    if kind == "view_source":
+        message = (
+            f"{label} is a view, and its source {other} has changed since the view was recorded, has no record,"
+            " or may have been overwritten."
+        )
+        advice = (
+            f"Materialize {name} again, and select any intermediate views in the same run. If {other} has no"
+            " record or has been in audit mode, materialize or adopt it first."
+        )
+    elif kind == "audit_mode":
+        message = f"{label} may have been overwritten in audit mode since its latest record."
+        advice = (
+            f"{rebuild} Include any upstream assets that were in audit mode, for example by selecting"
+            f" {'*' + name!r}."
+        )
+        if core.read_audit_mode().covers(culprit):
+            advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
+    elif kind == "lost_write":
+        message = (
+            f"{label} was materialized after the node's backup, and the restored node has no record of that"
+            " version."
+        )
+        advice = (
+            f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
+            f" affected too, select {'*' + name!r}."
+        )
+    elif kind == "unfinished_start":
+        message = f"A step started to write {label} after its latest record, and has recorded no result."
+        advice = f"If that step is no longer running, materialize {label} again."
+    else:
+        message = (
+            f"The node was restored after the latest record of {label}, so it may have lost a later one."
+        )
+        advice = rebuild
+    return RecordGap(kind, culprit, message, advice)

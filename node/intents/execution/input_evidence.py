@@ -1,0 +1,130 @@
+"""Decides whether a step may rely on the records of its inputs, given the evidence that it presents for each one.
+
+A step may rely on a record if a hash matched, the record has no blocking gap, or the user waived the check. A waiver
+never applies to the input of an export. Filter lists are checked in `node/derived_state/filter_lists.py`, where neither
+a hash nor a waiver helps, because the node applies the list from its own index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
+from comity.node.access_checks.request import CoalitionPermit, list_step_permits
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
+from comity.node.client.stored_data_schemas import InputEvidence, RecordGap
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.exports import build_export_terms
+from comity.node.derived_state.record_gaps import (
+    KnownWrites,
+    Version,
+    find_record_gaps,
+    list_view_sources,
+    remember_lost_writes,
+)
+from comity.node.derived_state.sealing import iter_permitted_inputs
+
+GAP_CAUSE: Final = "content_changed"
+
+
+def require_reliable_inputs(
+    core: CoalitionCore, intent: bytes, evidence: Sequence[InputEvidence]
+) -> list[str]:
+    """Refuse a step that would rely on a record with a blocking gap, and return warnings about its other gaps.
+
+    An input for which the step presents nothing, such as a filter list that the node added, isn't checked here.
+
+    Raises:
+        `RequestRefusedError`: `content_changed`.
+    """
+    permits = list_step_permits(core, intent)
+    by_asset = {resolve_asset_id(core, entry.asset): entry for entry in evidence}
+    known = {asset: KnownWrites.from_evidence(core, entry.writes) for asset, entry in by_asset.items()}
+    outputs = {group.asset for permit in permits for group in permit.intent.body.classes}
+    for writes in known.values():
+        for permit in permits[:1]:
+            remember_lost_writes(core, writes, permit.intent.header.realm)
+    is_waived = any(entry.is_waived for entry in evidence)
+    export_inputs = list_export_inputs(permits) if is_waived else set[str]()
+    blocking, warnings = dict[str, RecordGap](), dict[str, str]()
+    for coalition, version, own_intent in _iter_inputs(permits):
+        asset = version.body.asset
+        entry = by_asset.get(asset)
+        if entry is None or asset in blocking or (entry.is_waived and asset not in export_inputs):
+            continue
+        if rewritten := list_view_sources(coalition, version, known[asset]) & outputs:
+            raise _build_rewritten_source_error(core, asset, min(rewritten))
+        if entry.kind != "unhashed" and version.body.content.bound_by != "nothing":
+            continue
+        only_blocking = asset in warnings or entry.is_waived
+        gaps = find_record_gaps(
+            coalition, version, known[asset], only_blocking=only_blocking, except_intent=own_intent
+        )
+        if gaps and gaps[0].is_blocking:
+            blocking[asset] = gaps[0]
+        elif gaps:
+            warnings[asset] = f"{gaps[0].message} This step reads it without a content hash. {gaps[0].advice}"
+    if blocking:
+        raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
+    return list(warnings.values())
+
+
+def list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
+    """Return the input assets from which a step derives an export, directly or through its other outputs."""
+    assets = set[str]()
+    for core, intent, permit in permits:
+        governance, classes = core.record_set.get_governance(), intent.body.classes
+        groups = {
+            group.claim.index: group for group in list_permitted_groups(intent.body, permit.body.claims)
+        }
+        pending = [index for index, group in groups.items() if build_export_terms(group, governance)]
+        upstream: dict[int, PermittedGroup] = {}
+        while pending:
+            if (index := pending.pop()) in groups and index not in upstream:
+                upstream[index] = groups[index]
+                pending += classes[index].parents
+        assets.update(
+            version.body.asset for _, version in iter_permitted_inputs(core, intent, upstream.values())
+        )
+    return assets
+
+
+def _iter_inputs(permits: Sequence[CoalitionPermit]) -> Iterator[tuple[CoalitionCore, Version, bytes]]:
+    """Yield each input version of a step once, with the coalition that has it and the step's intent there."""
+    intents, seen = {permit.core: permit.intent.id for permit in permits}, set[tuple[str, str]]()
+    for core, intent, permit in permits:
+        groups = list_permitted_groups(intent.body, permit.body.claims)
+        for coalition, version in iter_permitted_inputs(core, intent, groups):
+            if (slot := (version.body.asset, version.body.partition)) not in seen:
+                seen.add(slot)
+                yield coalition, version, intents.get(coalition, b"")
+
+
+def format_gap_refusal(gap: RecordGap, *, is_waived: bool = False) -> str:
+    """Explain why a read without a content hash is refused, without the gap's advice."""
+    waiver = ' An export\'s input is checked even with unbound_reads="allow".' if is_waived else ""
+    return f"{gap.message} No content hash shows that the data still matches its record.{waiver}"
+
+
+def _build_gap_error(
+    core: CoalitionCore, gaps: dict[str, RecordGap], *, is_waived: bool
+) -> RequestRefusedError:
+    first, *others = sorted(gaps)
+    message = format_gap_refusal(gaps[first], is_waived=is_waived)
+    if others:
+        names = format_truncated_list([format_local_asset_name(core, asset) for asset in others])
+        message += f" These inputs can't be verified either: {names}."
+    return RequestRefusedError(GAP_CAUSE, message, 409, gaps[first].advice)
+
+
+def _build_rewritten_source_error(core: CoalitionCore, view: str, source: str) -> RequestRefusedError:
+    name = format_local_asset_name(core, view)
+    message = (
+        f"{name} is a view, and this step rematerializes its source {format_local_asset_name(core, source)}. This"
+        " step's lineage would therefore refer to a version that it did not read."
+    )
+    return RequestRefusedError(
+        GAP_CAUSE, message, 409, f"Select {name} and any intermediate views in the same run."
+    )

@@ -1,0 +1,92 @@
+"""Builds the evidence with which a step shows its node why it may rely on the record of each input.
+
+The node decides (see `node/intents/execution/input_evidence.py`). A runner only adds what it knows to `InputFacts`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, StepRequest, StepResponse
+from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, WriteEvidence
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
+from comity.steps.storage.interfaces import UNBOUND
+
+
+@dataclass(slots=True)
+class InputFacts:
+    """What a runner knows about its inputs, which are named as in the step's request.
+
+    Attributes:
+        unhashed: The inputs whose data the step never compares with their records. Every other input is hashed before
+            its data is used.
+        is_waived: Whether the user accepts unhashed inputs whose records have gaps.
+        writes: The views and lost writes that affect each input.
+    """
+
+    unhashed: Collection[str] = ()
+    is_waived: bool = False
+    writes: dict[str, WriteEvidence] = field(default_factory=dict[str, WriteEvidence])
+
+    def build_evidence(self, inputs: Iterable[str], verified: Collection[str]) -> list[InputEvidence]:
+        """Return the evidence for `inputs`, of which the node has already accepted those in `verified`."""
+
+        def get_kind(name: str) -> EvidenceKind:
+            if name in self.unhashed:
+                return "unhashed"
+            return "hashed" if name in verified else "hash_on_read"
+
+        return [
+            InputEvidence(name, get_kind(name), self.is_waived, self.writes.get(name, WriteEvidence()))
+            for name in inputs
+        ]
+
+
+def check_evidence_for_older_node(
+    client: NodeClient, request: StepRequest, response: StepResponse, evidence: Sequence[InputEvidence]
+) -> None:
+    """Raise `ReadRefused` if an input may have a gap that a node before 0.7.0 would overlook at the start."""
+    in_audit_mode = {
+        name for asset in response.inputs_needing_hash for name in (asset, AssetName.from_id(asset).path)
+    }
+    for entry in evidence:
+        is_overwritten = entry.kind == "unhashed" and entry.asset in in_audit_mode
+        if not entry.is_waived and (
+            is_overwritten
+            or entry.writes.lost_writes
+            or _has_changed_source(client, request, response, entry)
+        ):
+            text = (
+                f"{entry.asset}, or a source of that view, may have been written after its latest record."
+                " Materialize it again. For details, upgrade the node to this step's version of Comity."
+            )
+            raise ReadRefused(text, [CodedReason("content_changed", message=text)], response)
+
+
+def _has_changed_source(
+    client: NodeClient, request: StepRequest, response: StepResponse, entry: InputEvidence
+) -> bool:
+    if not (views := entry.writes.view_sources):
+        return False
+    if any(output.asset in sources for output in request.outputs for sources in views.values()):
+        return True
+    probes = (
+        ReadRequest(
+            response.intent,
+            spec.asset,
+            UNBOUND.digest,
+            0,
+            spec.partition,
+            views=sorted(views),
+            view_sources=views,
+        )
+        for spec in request.inputs
+        if spec.asset == entry.asset
+    )
+    try:
+        answers = [client.verify_input(probe) for probe in probes]
+    except NodeError as exc:
+        raise translate_node_error(ReadRefused, f"Cannot verify {entry.asset}", exc) from exc
+    return any(answer.changed_sources and not (answer.bound and entry.kind == "hashed") for answer in answers)
