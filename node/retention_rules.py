@@ -229,6 +229,7 @@ TABLES: Final = {
     "lineage_failures": TableRetentionRule(),
     "datasets": TableRetentionRule(),
     "returned": TableRetentionRule(),
+    "inspections": TableRetentionRule(),
     "version_facts": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),

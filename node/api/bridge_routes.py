@@ -102,6 +102,7 @@ from comity.node.intents.execution import (
     withdrawal_periods,
 )
 from comity.node.intents.execution.input_evidence import require_reliable_inputs
+from comity.node.intents.execution.inspection_results import remember_failed_starts
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
@@ -332,6 +333,7 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
 async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Response:
     """Report that a step failed."""
     await at.authorize_request(body)
+    await at.service.call(remember_failed_starts, at.core, parse_hex_id(body.intent, "intent"))
     if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
     return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, body)

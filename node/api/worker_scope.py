@@ -27,6 +27,7 @@ from comity.node.client.step_schemas import (
     StartRequest,
     StepRequest,
 )
+from comity.node.client.stored_data_schemas import InspectionsRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_credential_environment
@@ -42,7 +43,7 @@ from comity.protocol.pooling.records import POOLED
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
-def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:
+def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:  # noqa: PLR0912  # one case per request type
     """Refuse a worker's request unless the worker's token covers the request's assets and environment.
 
     The refusal has the code `outside_of_token`. `target` is a request body or an intent ID. The check passes if the
@@ -66,6 +67,9 @@ def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target:
             _require_intent_in_scope(core, worker, parse_hex_id(target.intent, "intent"))
         case CheckRequest() | PublicationRequest() | ReleaseRequest() | DeletionRequest():
             _require_version_in_scope(core, worker, parse_hex_id(target.actuation, "actuation"))
+        case InspectionsRequest():
+            _require_assets_in_scope(core, worker, {result.asset for result in target.results})
+            _require_environment_in_scope(worker, target.realm or worker.realm)
         case PooledQueryRequest():
             _require_assets_in_scope(core, worker, (f"{POOLED}/{target.table}/any",))
             _require_environment_in_scope(worker, PRODUCTION)

@@ -208,6 +208,8 @@ class CoalitionCore(BaseCore):
         """
         self.refusals: deque[tuple[int, RefusalRequest]] = deque(maxlen=REFUSALS_MAX)
         """The refusals that pipeline integrations issued without a vote since this node started, with their times."""
+        self.failed_starts: dict[bytes, None] = {}
+        """The IDs of the start records whose steps have reported a failure since this node started, oldest first."""
         self.node_versions: dict[str, str] = {}
         """The Comity version that each peer node reports. The string is empty for a release that doesn't report it."""
         self.challenges = RecentChallenges()

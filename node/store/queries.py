@@ -50,7 +50,7 @@ from comity.node.store.rows import (
     require_kind,
 )
 from comity.node.store.sql_statements import add_conditions
-from comity.node.store.state_rows import TableRow
+from comity.node.store.state_rows import InspectionRow, TableRow
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import KINDS, Log
@@ -708,6 +708,41 @@ class Store(Database):
             outermost = self._depth == 1
         if erased and outermost:
             self._truncate_wal()
+
+    def find_worst_inspection(
+        self, coalition: bytes, name: str, partition: str | None, unrecorded_since: int
+    ) -> InspectionRow | None:
+        """Return the worst inspection result that still applies to an asset, or to one of its partitions."""
+        rows = self._fetch_matching_rows(
+            sql_statements.WORST_INSPECTION,
+            {"partition": partition},
+            coalition=coalition,
+            name=name,
+            unrecorded_since=unrecorded_since,
+        )
+        return InspectionRow.from_columns(rows[0]) if rows else None
+
+    def count_inspections(
+        self, coalition: bytes, realm: str, name: str | None, unrecorded_since: int
+    ) -> list[tuple[str, int, int, int, int]]:
+        """Count the inspection results that still apply, for one asset or for all assets.
+
+        Each entry has a head name, a status rank, the number of partitions, and the oldest and newest result's time.
+        """
+        return self._fetch_matching_rows(
+            sql_statements.INSPECTION_COUNTS,
+            {"name": name},
+            coalition=coalition,
+            realm=realm,
+            unrecorded_since=unrecorded_since,
+        )
+
+    def delete_unrecorded_inspections(self, before: int, reporter: str, most: int) -> None:
+        """Delete the results for partitions without a version that have expired or exceed a reporter's quota."""
+        with self.open_batch():
+            self._execute(
+                sql_statements.DELETE_UNRECORDED_INSPECTIONS, before=before, reporter=reporter, most=most
+            )
 
     def save_observation(self, row: ObservationRow) -> None:
         """Save how often one reason would have restricted or blocked an asset in audit mode.

@@ -145,6 +145,26 @@ DELETE FROM observations WHERE updated < :before
 OR updated <= (SELECT updated FROM observations ORDER BY updated DESC LIMIT 1 OFFSET :most)
 """
 
+# An inspection result applies until its partition gets a newer version. Without a version, it expires instead.
+_CURRENT_INSPECTIONS: Final = """
+FROM inspections WHERE (head > 0 OR at >= :unrecorded_since) AND NOT EXISTS (
+    SELECT 1 FROM heads WHERE asset = name AND coalition = :coalition AND heads.partition = inspections.partition
+    AND heads.generation > head
+)
+"""
+WORST_INSPECTION: Final = (
+    f"SELECT * {_CURRENT_INSPECTIONS} AND name = :name{{}} ORDER BY rank DESC, at, partition LIMIT 1"
+)
+INSPECTION_COUNTS: Final = f"""
+SELECT name, rank, count(*), min(at), max(at) {_CURRENT_INSPECTIONS} AND realm = :realm{{}} GROUP BY name, rank
+"""
+DELETE_UNRECORDED_INSPECTIONS: Final = """
+DELETE FROM inspections WHERE head = 0 AND (at < :before OR (name, partition) IN (
+    SELECT name, partition FROM inspections WHERE head = 0 AND reporter = :reporter
+    ORDER BY rank DESC, at DESC LIMIT -1 OFFSET :most
+))
+"""
+
 ASSETS_BY_DATASET: Final = (
     "SELECT DISTINCT asset FROM datasets WHERE namespace = :namespace AND name = :name ORDER BY asset"
 )

@@ -166,6 +166,30 @@ class VersionFactsRow(TableRow, frozen=True):
     has_lost_write: int
 
 
+class InspectionRow(TableRow, frozen=True):
+    """The latest result of inspecting a partition's stored data. See `node/derived_state/inspections.py`.
+
+    Attributes:
+        name: the name under which the asset's heads are stored in the environment `realm`.
+        generation: the version that the data was compared with, or 0 if the partition had no record.
+        head: the partition's highest generation in this store at that time. The row is ignored once that increases.
+        rank: the position of the status in `STATUSES_BY_RANK`, from best to worst.
+        reporter: the name of the worker that reported the result, or an empty string for a local program.
+        details: what the inspection found, as JSON.
+    """
+
+    table = "inspections"
+    name: str
+    partition: str
+    realm: str
+    generation: int
+    head: int
+    rank: int
+    at: int
+    reporter: str
+    details: bytes
+
+
 class ReturnedColumnsRow(TableRow, frozen=True):
     """The columns that a step most recently returned for an export, as JSON.
 

@@ -196,6 +196,12 @@ CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
     8: """
 CREATE TABLE returned (member VARCHAR, asset VARCHAR, at BIGINT, note BLOB, PRIMARY KEY (member, asset))""",
     9: """
+CREATE TABLE inspections (
+    name VARCHAR, partition VARCHAR, realm VARCHAR, generation BIGINT, head BIGINT, rank BIGINT, at BIGINT,
+    reporter VARCHAR, details BLOB,
+    PRIMARY KEY (name, partition)
+) WITHOUT ROWID;
+CREATE INDEX inspections_unrecorded ON inspections (reporter, rank, at) WHERE head = 0;
 CREATE TABLE version_facts (
     realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, view_sources BLOB, has_lost_write SMALLINT,
     PRIMARY KEY (realm, asset, partition)

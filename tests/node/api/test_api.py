@@ -119,6 +119,7 @@ BRIDGE = [
     ("GET", "/v1/partner-assets"),
     ("GET", f"/v1/agent-credentials/{'0' * 64}"),
     ("POST", "/v1/agent-calls"),
+    ("POST", "/v1/inspections"),
     ("POST", "/v1/subject-keys"),
     ("POST", "/v1/values"),
     ("POST", "/v1/challenges"),

@@ -1,0 +1,82 @@
+"""Tests which inspection results a node accepts, and how long they apply."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
+from comity.node.client import NodeClient, NodeError, StartRequest
+from comity.node.client.step_schemas import FailureRequest
+from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.client.stored_data_schemas import InspectionResult, PartitionName
+from comity.node.intents.execution import inspection_results
+from in_process_nodes import InProcessNode
+from worker_host import run_worker_host
+
+IGNORED = [PartitionName("plain/a")]
+
+
+async def write(node: InProcessNode, asset: str, run: str = "run-1") -> str:
+    await materialize_output(node, await submit_step(node, build_step_request(asset, run=run)), run.encode())
+    return (await node.call_api(lambda client: client.get_explanation(asset), "reader"))["actuation"]
+
+
+async def start(node: InProcessNode, asset: str, run: str) -> str:
+    step = await submit_step(node, build_step_request(asset, run=run))
+    await node.call_api(lambda client: client.start_output(StartRequest(step.intent, asset)))
+    return step.intent
+
+
+async def report(node: InProcessNode, *results: InspectionResult) -> list[PartitionName]:
+    return await node.call_api(lambda client: StoredDataClient(client, "").report_inspections(results))
+
+
+async def test_ignores_results_that_overlap_a_write(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with run_solo_node(place) as node:
+        unrecorded = InspectionResult("plain/a", "violates")
+        assert await report(node, unrecorded) == []
+        await start(node, "plain/a", "run-0")
+        assert await report(node, unrecorded) == IGNORED
+        first = InspectionResult("plain/a", "matches", actuation=await write(node, "plain/a"))
+        assert await report(node, first, unrecorded) == IGNORED
+        second = InspectionResult("plain/a", "changed", actuation=await write(node, "plain/a", "run-2"))
+        assert await report(node, first) == IGNORED
+        assert await report(node, second) == []
+
+        intent = await start(node, "plain/a", "run-3")
+        assert await report(node, second) == IGNORED
+        await node.call_api(lambda client: client.report_failure(FailureRequest(intent, "run-3")))
+        assert await report(node, second) == []
+
+        await start(node, "plain/a", "run-4")
+        assert await report(node, second) == IGNORED
+        monkeypatch.setattr(inspection_results, "WRITE_DURATION_MAX_S", -1)
+        assert await report(node, second) == []
+
+
+@pytest.mark.slow
+async def test_worker_reports_only_within_its_scope(place: Path) -> None:
+    async with run_worker_host(place) as host:
+        client = NodeClient.from_worker_access(await host.issue("etl", "plain/a", "scratch"))
+
+        async def report_as_worker(result: InspectionResult, realm: str = "") -> object:
+            try:
+                return await trio.to_thread.run_sync(
+                    StoredDataClient(client, realm).report_inspections, [result]
+                )
+            except NodeError as exc:
+                return exc.code
+
+        assert await report_as_worker(InspectionResult("plain/a", "violates")) == []
+        assert await report_as_worker(InspectionResult("scratch", "violates")) == [PartitionName("scratch")]
+        assert await report_as_worker(InspectionResult("plain/b", "violates")) == "outside_of_token"
+        assert (
+            await report_as_worker(InspectionResult("plain/a", "violates"), "preview/x") == "outside_of_token"
+        )
+        assert await report_as_worker(InspectionResult("plain/a", "violates", "x" * 5_000)) == "form_invalid"
+        assert (
+            await report_as_worker(InspectionResult("plain/a", "violates", actuation="x")) == "form_invalid"
+        )
