@@ -65,7 +65,7 @@ def test_a_documented_module_keeps_its_names(release: Path) -> None:
     modules = {name.partition("(")[0].rpartition(".")[0] for name in surface if name.startswith("comity.")}
     # Packages have no such file, and all of them have `__all__`.
     sources = {name: git("show", f"{release.name}:{'/'.join(name.split('.')[1:])}.py") for name in modules}
-    assert any("def launch_ticket" in source for source in sources.values())
+    assert any(re.search(r"def (sign_)?launch_ticket", source) for source in sources.values())
     assert [lost for name, source in sources.items() for lost in lost_names(name, source)] == []
 
 

@@ -26,6 +26,7 @@ import trio
 
 from agents import CredentialHolder
 from comity import step
+from comity.node.client import NodeError, OutputSpec, StepRequest
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import list_control_records
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -37,16 +38,18 @@ from comity.protocol.sealing import MAGIC
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir, run_connected_nodes
 from older_stores import execute_sql, find_non_feed_cursor_rows
+from organizations import DIGEST
 from released_pipeline import Pipeline, post
 from study_coalitions import StudyMember, run_study_harness, wait_until_truthy
 from waiting import PollTimer
+from workload_issuer import run_workload_issuer
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
-SIXTH = "ff3d8104"
+SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -550,6 +553,81 @@ def check_renewed_credential(study: Study) -> None:
     assert list_statuses() == {original: "revoked", renewal: "revoked"}
 
 
+@pytest.mark.parametrize("study", [SEVENTH], indirect=True)
+def test_adopted_tables_opt_outs_and_trusted_workloads_survive_the_upgrade(study: Study) -> None:
+    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 7
+    members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
+    with run_study_harness() as here, run_workload_issuer() as issuer:
+        move_workload_issuer(study, issuer.url)
+        for member in members:
+            here.start(member)
+        for member in members:
+            here.wait_until_connected(member, "study")
+        look_again(study)
+        institute = study.pipeline("institute")
+        assert institute.run("survival").success
+        assert institute.names["READ"] == study.made["tables"]["fetched"]
+        check_adopted_tables(study)
+        check_opt_outs(study)
+        check_trusted_workload(study, members[0])
+
+        study.comity("audit --coalition study --after study-report --out later-report")
+        verified = study.comity("verify later-report --after study-report --roots study-roots.toml")
+        assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
+    run_comity(
+        "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
+    )
+    assert len(study.comity("coalition list", "restored")) == 2
+
+
+def move_workload_issuer(study: Study, url: str) -> None:
+    """Point the trusted workload at a running issuer, because the doctor fetches the issuer's keys."""
+    (workload,) = study.made["said"]["worker list"]
+    issuer, file = workload["trust"]["issuer"], study.folder / "clinic/workers/prod.json"
+    file.write_text(file.read_text().replace(issuer["url"], url))
+    issuer["url"] = url
+
+
+def run_clinic_project(study: Study, *assets: str, **variables: str) -> dict[str, Any]:
+    """Materialize assets in the clinic's Dagster project, and return the values that the steps read."""
+    project = study.folder / "project"
+    with chdir(project):
+        clinic = Pipeline(project / "definitions.py", study.folder, **variables)
+        assert clinic.run(*assets).success
+    values: dict[str, Any] = clinic.names["READ"]
+    return values
+
+
+def check_adopted_tables(study: Study) -> None:
+    """Read a derived table and a compliant export that 0.6.0 adopted, and then replace them with governed writes."""
+    for rebuilt in ((), ("contacts", "ward_export")):
+        assert run_clinic_project(study, *rebuilt, "overview") == study.made["tables"]["adopted"]
+
+
+def check_opt_outs(study: Study) -> None:
+    """Filter an export with the list that 0.6.0 indexed, and then with a longer version of that list."""
+    export, file = study.made["tables"]["export"], "clinic-tables/registry_export.parquet"
+    run_clinic_project(study, "registry_export")
+    assert pd.read_parquet(file).to_dict("list") == export
+    run_clinic_project(study, "opt_outs", "registry_export", OPT_OUTS="25")
+    assert pd.read_parquet(file)["patient_id"].tolist() == export["patient_id"][5:]
+
+
+def check_trusted_workload(study: Study, clinic: StudyMember) -> None:
+    """Check that the workload's credential is still exclusive to the workload.
+
+    No step runs as the workload, because TLS would check the node's certificate against the real clock.
+    """
+    (workload,) = study.comity("worker list")
+    (credential,) = {row["credential"] for row in workload["credentials"] if row["coalition"] != "study"}
+    outputs = [OutputSpec("nightly_counts")]
+    with pytest.raises(NodeError) as raised:
+        clinic.bridge.submit_step(
+            StepRequest("dagster", "run", "nightly_counts", "job", DIGEST, outputs, credential=credential)
+        )
+    assert raised.value.code == "outside_of_token"
+
+
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
@@ -568,7 +646,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
         await trio.to_thread.run_sync(people)
 
 
-@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH], indirect=True)
+@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
     assert len(said) >= 3

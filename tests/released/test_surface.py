@@ -68,6 +68,7 @@ def test_a_version_names_one_release(release: Path) -> None:
         pytest.skip(f"the history has no {release.parent.name}")
     assert f'__version__ = "{__version__}"' not in then.stdout
     assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == __version__
+    assert f"\nversion: {__version__}\n" in (ROOT / "deploy/helm/comity/Chart.yaml").read_text()
 
 
 OLD = """\

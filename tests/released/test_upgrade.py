@@ -45,7 +45,7 @@ from witness_simulation import build_cosign_request, build_log_leaves
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
-SIXTH = "ff3d8104"
+SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
 
 
 @pytest.fixture(params=[FIRST])
@@ -239,6 +239,7 @@ def upgrade_the_rules(members: list[OrganizationProcess]) -> None:
         (FOURTH, Edition.FOURTH),
         (FIFTH, Edition.FIFTH),
         (SIXTH, Edition.SIXTH),
+        (SEVENTH, Edition.SIXTH),
     ],
     indirect=["released"],
 )
