@@ -34,6 +34,7 @@ from comity.dagster_bridge.gate.output_stores import (
 )
 from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
 from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
+from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
@@ -169,7 +170,8 @@ class GovernedStep(StepLifecycle):
         if self.has_started:
             return
         # A step with no outputs under a permit, such as an asset check, can still have governed inputs.
-        self._verify_unloaded_inputs(context)
+        with name_unrecorded_partitions(self):
+            self._verify_unloaded_inputs(context)
         self._verify_observed_assets(context)
         if self.has_permit:
             self._collect_input_facts(context)

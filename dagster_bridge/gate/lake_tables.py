@@ -1,18 +1,17 @@
-"""Verifies inputs, prepares outputs, and adopts tables that IO managers store in Delta Lake or Iceberg.
+"""Verifies inputs and prepares outputs that IO managers store in Delta Lake or Iceberg.
 
 The format-specific code is in `steps/lakes`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.output_stores import get_output_manager, measure_with_manager
+from comity.dagster_bridge.gate.output_stores import get_output_manager
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.lake_managers import (
     get_lake_manager_kind,
@@ -29,7 +28,6 @@ from comity.node.client import CodedReason
 from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, translate_store_errors
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.project_stores.stored_content import measure_loaded_value
 from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion
 
 if TYPE_CHECKING:
@@ -128,56 +126,3 @@ class LakeInput:
                     text, [CodedReason("content_changed", message=text)], self._lifecycle.response
                 )
         return value
-
-
-@dataclass(frozen=True, slots=True)
-class LakePartition:
-    """A partition that `comity adopt` found in a Delta or Iceberg table.
-
-    `measure_legacy` hashes the partition the way that earlier Comity releases did.
-    """
-
-    lake: LakeSnapshot
-    content: MeasuredVersion
-    measure_legacy: Callable[[], tuple[MeasuredVersion, object]]
-
-    @staticmethod
-    def from_io_manager(manager: object, context: dg.InputContext) -> LakePartition | None:
-        lake = (
-            open_lake_snapshot(manager, context, list_context_partitions(context)[0])
-            if get_lake_manager_kind(manager)
-            else None
-        )
-        return (
-            None
-            if lake is None
-            else LakePartition(lake, lake.measure_content(), partial(measure_with_manager, manager, context))
-        )
-
-    def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
-        """Hash the partition as earlier Comity releases did, so that it can be compared with an older record.
-
-        Those releases didn't hash a Delta or Iceberg table from its files. Returns `None` if the record already uses
-        the newer, file-based digest, or if it has no digest.
-        """
-        if not media_type or media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
-            return None
-        try:
-            return self.measure_legacy()[0]
-        except Exception:  # noqa: BLE001  # an IO manager may require the input's type annotation
-            return measure_loaded_value(self.lake.read_table())[0]
-
-    def check_for_adoption(self, lifecycle: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
-        """Check the existing rows against the permit, and return the content to record for the adopted partition.
-
-        Raises:
-            `UnwritableError`: if the rows can't be shown to comply with the permit.
-        """
-        from comity.steps.lakes.writing import LakeOutput
-
-        under_permit = OutputUnderPermit(
-            lifecycle.response, lifecycle.require_permitted_output(asset, partition), (), None
-        )
-        return LakeOutput(lifecycle, under_permit, lambda: self.lake).verify_existing_table(
-            self.lake, self.content
-        )

@@ -83,7 +83,7 @@ class VerifyingIOManager(Protocol):
     - `beside` returns the fallback IO manager.
     - `prepare_step` is called before the step's function runs, and raises if an asset's permitted outputs can't be
       stored.
-    - `kept` describes the version that is currently stored.
+    - `kept` describes the version that is currently stored, and `read_stored` also returns its table.
     """
 
     def load_input(self, context: dg.InputContext) -> object: ...
@@ -101,6 +101,8 @@ class VerifyingIOManager(Protocol):
     ) -> None: ...
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion: ...
+
+    def read_stored(self, context: dg.InputContext) -> tuple[MeasuredVersion, object]: ...
 
 
 def get_output_manager(context: StepExecutionContext, output_name: str) -> object:

@@ -38,6 +38,7 @@ from comity.dagster_bridge.gate.output_stores import (
 )
 from comity.dagster_bridge.gate.result_inspector import RESERVED_PREFIX
 from comity.dagster_bridge.gate.subject_columns import require_no_subject_column, warn_subjects_not_indexed
+from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
 from comity.dagster_bridge.gate.withheld_metadata import strip_output_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_partner_asset
 from comity.dagster_bridge.introspection.internals import (
@@ -130,7 +131,8 @@ class ProjectStores:
             load_from_location = partial(self._load_verified, step, manager, context, key)
             value = load_partner_asset(step, manager, context, key, load_from_location)
         else:
-            value = self._load_verified(step, manager, context, key)
+            with name_unrecorded_partitions(step):
+                value = self._load_verified(step, manager, context, key)
         if step is None:
             return value
         if dict(step.get_op_outputs(context.step_context)):

@@ -36,6 +36,17 @@ def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
     return may_retain_older_rows(manifest, str(metadata[DBT_ID]))
 
 
+def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
+    """Check whether an asset is a dbt model whose SQL shows the sources of all of its columns."""
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if manifest is None or DBT_ID not in metadata:
+        return False
+    from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
+
+    traced = read_dbt_columns(manifest, str(metadata[DBT_ID]))
+    return traced.is_checked and traced.complete and not traced.has_macros
+
+
 def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
     """Return the declared data classes and source columns for each column of an asset, based on its metadata.
 

@@ -389,6 +389,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         Raises:
             `FileError`: if the version doesn't exist or can't be read.
         """
+        return self.read_stored(context)[0]
+
+    def read_stored(self, context: dg.InputContext) -> tuple[MeasuredVersion, object]:
+        """Return what `kept` returns, together with the unverified table, which is `None` if it is sealed."""
         from comity.steps.tables.arrow import get_column_names
 
         store = self._build_store()
@@ -396,7 +400,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         (partition,) = list_context_partitions(context)
         stored = asset.read_current(partition)
         if stored.sealed is not None:
-            return MeasuredVersion(stored.digest, stored.size, stored.media_type, seal=stored.sealed[0].seal)
+            return MeasuredVersion(
+                stored.digest, stored.size, stored.media_type, seal=stored.sealed[0].seal
+            ), None
         table: Any = store.parse_version(stored, partners=asset.partners)
         return MeasuredVersion(
             stored.digest,
@@ -405,7 +411,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             len(table),
             get_column_names(table),
             salted=stored.salted,
-        )
+        ), table
 
     def _build_store(self) -> Store:
         """Build the table store that this IO manager's configuration describes."""

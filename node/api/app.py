@@ -34,6 +34,7 @@ from comity.node.api import (
     pool_routes,
     reader_routes,
     share_routes,
+    stored_data_routes,
     subject_routes,
 )
 from comity.node.api.access import AccessControlMiddleware, Receive, Scope, Send
@@ -47,6 +48,7 @@ from comity.protocol.errors import ComityError, DecodeError, TransportError, Ver
 
 _OPERATIONS: Final = (
     *bridge_routes.routes.operations,
+    *stored_data_routes.routes.operations,
     *launch_routes.routes.operations,
     *agent_routes.routes.operations,
     *agent_routes.reader_routes.operations,

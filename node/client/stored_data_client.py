@@ -17,6 +17,7 @@ from comity.node.client.stored_data_schemas import (
     InspectionsResponse,
     LatestRecord,
     LatestRecordsRequest,
+    LatestRecordsResponse,
     PartitionName,
     ProjectGraph,
 )
@@ -32,24 +33,30 @@ def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
 class StoredDataClient(DerivedClient):
     """A client for one environment's stored data. Its methods accept any number of partitions."""
 
-    def __init__(self, client: NodeClient, realm: str) -> None:
+    def __init__(self, client: NodeClient, credential: str = "") -> None:
         super().__init__(client)
-        self.realm = realm
+        self.credential, self.realm = credential, ""
+        self.restore_periods: list[tuple[int, int]] = []
 
-    def list_latest_records(self, partitions: Sequence[PartitionName]) -> list[LatestRecord]:
-        """Return the latest record of each partition, in the same order."""
-        requests = (LatestRecordsRequest(part, self.realm) for part in _split_for_requests(partitions))
-        return [
-            record
-            for request in requests
-            for record in self._post("/v1/latest-records", request, list[LatestRecord])
-        ]
+    def list_latest_records(
+        self, partitions: Sequence[PartitionName], *, with_refusals: bool = False
+    ) -> list[LatestRecord]:
+        """Return the latest record of each partition, in the same order, and set `realm` and `restore_periods`."""
+        records: list[LatestRecord] = []
+        for part in _split_for_requests(partitions):
+            request = LatestRecordsRequest(part, self.credential, with_refusals)
+            response = self._post("/v1/latest-records", request, LatestRecordsResponse)
+            self.realm, self.restore_periods = response.realm, response.restore_periods
+            records += response.records
+        return records
 
     def plan_adoption(
         self, candidates: Sequence[AdoptionCandidate], graph: ProjectGraph
     ) -> list[AdoptionPlan]:
         """Return the node's plan for each candidate, in the same order."""
-        requests = (AdoptionPlanRequest(part, graph, self.realm) for part in _split_for_requests(candidates))
+        requests = (
+            AdoptionPlanRequest(part, graph, self.credential) for part in _split_for_requests(candidates)
+        )
         return [
             plan
             for request in requests

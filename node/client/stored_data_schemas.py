@@ -13,6 +13,9 @@ from comity.node.client.reason_schemas import CodedReason
 PARTITIONS_PER_REQUEST_MAX: Final = 1_000
 """The maximum number of asset partitions in one request about stored data."""
 
+INSPECTION: Final = ("comity", "inspect")
+"""The orchestrator and step with which `comity inspect` has the node predict the permits for stored data."""
+
 GapKind: TypeAlias = Literal["audit_mode", "lost_write", "view_source", "unfinished_start", "restore"]
 BLOCKING_GAPS: Final[frozenset[GapKind]] = frozenset({"audit_mode", "lost_write", "view_source"})
 """The gaps that block an unhashed read. The others only warn, because compliant pipelines cause them too."""
@@ -76,8 +79,10 @@ class LatestRecordsRequest:
     """A request for the latest records of up to 1,000 partitions."""
 
     partitions: list[PartitionName]
-    realm: str = ""
-    """The environment. Defaults to the environment of runs that specify no credential."""
+    credential: str = ""
+    """The credential or preview, as in `StepRequest`. It determines the environment."""
+    with_refusals: bool = False
+    """Whether to fill in `is_refused`, which evaluates each version's intent again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +103,19 @@ class LatestRecord:
     is_sealed: bool = False
     is_checked: bool = False
     """Whether a governed step wrote the version under the rules that still apply, so that matching data complies."""
+    is_refused: bool = False
+    """Whether the current rules would refuse the step that wrote the version. Set only on request."""
+
+
+@dataclass(frozen=True, slots=True)
+class LatestRecordsResponse:
+    """The latest record of each requested partition, in the same order."""
+
+    records: list[LatestRecord]
+    realm: str
+    """The environment that the records were looked up in."""
+    restore_periods: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    """The periods whose records may be lost, as in `StepResponse`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,8 +156,8 @@ class AdoptionPlanRequest:
 
     candidates: list[AdoptionCandidate]
     graph: ProjectGraph = field(default_factory=ProjectGraph)
-    realm: str = ""
-    """The environment, as in `LatestRecordsRequest`."""
+    credential: str = ""
+    """The credential or preview, as in `StepRequest`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +206,7 @@ class InspectionsRequest:
 
     results: list[InspectionResult]
     realm: str = ""
-    """The environment, as in `LatestRecordsRequest`."""
+    """The environment, from `LatestRecordsResponse`. Defaults to that of runs that specify no credential."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from typing import Literal, NotRequired, TypeAlias, TypedDict, final
 
 from comity.node.client.responses import ReasonEntry, Restriction
 from comity.node.client.step_schemas import ParameterValue, StepOutcome
+from comity.node.client.stored_data_schemas import InspectionStatus
 from comity.protocol.bodies.engine_media_types import EnforcementDetails
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 
@@ -397,7 +398,7 @@ class InvalidatedVersionDetails(TypedDict):
     """Commands that show more details."""
 
 
-# Reports of `comity adopt` and `comity exec`
+# Reports of `comity adopt`, `comity inspect`, and `comity exec`
 
 
 class AdoptedAsset(TypedDict):
@@ -412,7 +413,7 @@ class AdoptedAsset(TypedDict):
 
 
 class SkippedAsset(TypedDict):
-    """A selected asset, or some of its partitions, that was not adopted."""
+    """A selected asset, or some of its partitions, that was not adopted or inspected."""
 
     asset: str
     """The name of the asset in its project."""
@@ -443,6 +444,32 @@ class AdoptionReport(TypedDict):
     """If the outcome is `defer`, the requirements that would help unblock it."""
     downstream_of_classified: NotRequired[list[str]]
     """The adopted assets that are downstream of classified columns, and may contain renamed copies without a class."""
+
+
+class InspectedAsset(TypedDict):
+    """How an asset's stored data compares with its records and with the current policy."""
+
+    asset: str
+    """The name of the asset in its project."""
+    status: InspectionStatus
+    """The worst result among the asset's partitions."""
+    reason: str
+    """For `changed`, `violates`, and `unreadable`, what was found."""
+    partitions: int
+    """The number of partitions inspected, or 1 for an unpartitioned asset."""
+    failed_partitions: list[str]
+    """The partitions that have changed, violate the policy, or could not be read."""
+    unchecked: list[str]
+    """What could not be checked, such as list filters and sealed data."""
+
+
+class InspectionReport(TypedDict):
+    """The result of `comity inspect`."""
+
+    assets: list[InspectedAsset]
+    """The assets that were inspected."""
+    left_out: list[SkippedAsset]
+    """The selected assets that were not inspected, for example because they store nothing."""
 
 
 class AssetUse(TypedDict):

@@ -356,7 +356,7 @@ def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind, culprit:
     if kind == "view_source":
         message = (
             f"{label} is a view, and its source {other} has changed since the view was recorded, has no record,"
-            " or may have been overwritten."
+            " or may have been overwritten in audit mode or before a restore."
         )
         advice = (
             f"Materialize {name} again, and select any intermediate views in the same run. If {other} has no"

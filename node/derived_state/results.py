@@ -226,7 +226,7 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
     records, lists_seen = list_records_across_coalitions(core, version), set[str]()
     extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
     for coalition_core, counterpart in records:
-        if reason := _explain_outdated_permit(coalition_core, counterpart) or _explain_changed_filter_list(
+        if reason := explain_outdated_permit(coalition_core, counterpart) or _explain_changed_filter_list(
             coalition_core, counterpart, lists_seen, extract_lists
         ):
             return reason
@@ -278,7 +278,7 @@ def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     return ReleaseNeeds(*(tuple(dict.fromkeys(name for names in field for name in names)) for field in lists))
 
 
-def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
+def explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
     """Explain why a version's permit is outdated, or return an empty string if it is not.
 
     The possible reasons are a missing permit, an invalidated version or input, a restore from backup, and a change of

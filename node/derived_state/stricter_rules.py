@@ -102,6 +102,15 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
     return f"{rules} refuse it" if stricter.refuses else ""
 
 
+def is_refused_by_current_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
+    """Check whether the current rules would refuse the intent under which a version was written."""
+    record_set = core.record_set
+    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
+    if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
+        return False
+    return find_added_restrictions(record_set, require_governance(core), version, intent, permit).refuses
+
+
 def require_input_meets_current_policy(
     core: CoalitionCore, asset: str, partition: str, realm: str, output_columns: frozenset[str] | None
 ) -> None:

@@ -14,7 +14,12 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
+from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER
+from comity.node.sql_tracing.dbt_forecast import (
+    compute_transitive_sources,
+    predict_column_sources,
+    replace_jinja,
+)
 from comity.node.sql_tracing.dbt_support import ModelSettings, has_this_reference
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name
@@ -164,12 +169,14 @@ class DbtColumns:
             `ALL_COLUMNS` means that it may be derived from any column.
         complete: whether the sources of all columns could be determined.
         is_checked: whether Comity traces the lineage again before dbt builds the table. Only SQL can be traced.
+        has_macros: whether the SQL calls macros that haven't been rendered yet, which may read any column.
     """
 
     classes: Mapping[str, str]
     sources: Mapping[str, list[str]]
     complete: bool
     is_checked: bool = True
+    has_macros: bool = False
 
 
 def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
@@ -217,7 +224,11 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
         if node.raw_code
     ]
     steps = [_trace_snapshot_columns(nodes[unique_id]), *(dict(query.columns) for query in queries)]
-    return DbtColumns(classes, compute_transitive_sources(steps), all(query.complete for query in queries))
+    has_macros = any(
+        MACRO_PLACEHOLDER in replace_jinja(node.compiled_code or node.raw_code) for node in nodes.values()
+    )
+    is_complete = all(query.complete for query in queries)
+    return DbtColumns(classes, compute_transitive_sources(steps), is_complete, has_macros=has_macros)
 
 
 def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:

@@ -354,7 +354,7 @@ def _suggest_lineage_fix(core: CoalitionCore, asset: str, observation: AuditMode
         )
     return (
         f"materialize {display_name} again, or adopt its existing data",
-        f"comity adopt {quote_for_shell(display_name)} --file FILE",
+        f"comity adopt {quote_for_shell(display_name)}",
     )
 
 

@@ -28,6 +28,7 @@ from comity.steps.enforcement.column_names import (
     fold_case,
     resolve_count_obligations,
 )
+from comity.steps.enforcement.existing_data import require_no_pseudonyms
 from comity.steps.enforcement.export_checks import get_columns_to_scan
 from comity.steps.enforcement.masking import satisfies_obligation
 from comity.steps.enforcement.obligations import (
@@ -303,13 +304,10 @@ class LakeOutput:
         )
         try:
             self._require_same_pseudonym_keys(previous, require_recorded_keys=True)
-            measurement = self._check_all_rows(
-                measurement,
-                lake,
-                with_obligations_satisfied(permitted)
-                if tag == self._compute_restrictions_tag(lake)
-                else permitted,
-            )
+            if tag == self._compute_restrictions_tag(lake):
+                permitted = with_obligations_satisfied(permitted)
+            require_no_pseudonyms(lake.schema.names, permitted)
+            measurement = self._check_all_rows(measurement, lake, permitted)
         except UnwritableError as exc:
             raise build_unwritable_error(
                 exc.cause.code,
@@ -522,23 +520,10 @@ class LakeOutput:
                 raise
 
     def _was_compacted(self, lake: LakeSnapshot) -> bool:
-        """Check whether compaction is the only change to the table since its latest materialization record.
-
-        That is the case if an earlier snapshot matches the record and has the same rows as the table has now. The
-        record is then evidence that the rows meet its obligations, including those that can't be verified by inspecting
-        the rows.
-        """
-        rows, hashes = lake.count_rows(lake.files), dict(self._hashes)
-        # Earlier snapshots may have expired.
-        with contextlib.suppress(Exception):
-            for snapshot in islice(lake.iter_earlier_snapshots(), SNAPSHOTS_MAX):
-                if snapshot.count_rows(snapshot.files) != rows:
-                    continue
-                if self._compare_with_record(snapshot.measure_content(hashes)).admitted:
-                    return compute_content_digest(snapshot.read_table()) == compute_content_digest(
-                        lake.read_table()
-                    )
-        return False
+        """Check whether compaction is the only change to the table since its latest materialization record."""
+        return is_only_compacted(
+            lake, lambda content: self._compare_with_record(content).admitted, dict(self._hashes)
+        )
 
     def _compare_with_record(self, measurement: MeasuredVersion) -> ReadResponse:
         return compare_with_record(self._lifecycle, self._output.permitted, measurement)
@@ -644,6 +629,27 @@ class LakeOutput:
             )
             result = replace(wrap_arrow_table(merged, "older"), what="The merged table")
             require_within_permit(result, permitted)
+
+
+def is_only_compacted(
+    lake: LakeSnapshot, matches_record: Callable[[MeasuredVersion], bool], hashes: FileHashes
+) -> bool:
+    """Check whether an earlier snapshot of a table matches its record, and has the same rows as the table has now.
+
+    The record is then evidence that the rows meet its obligations, including those that can't be verified by inspecting
+    the rows. `hashes` caches the digests of the table's files.
+    """
+    rows = lake.count_rows(lake.files)
+    # Earlier snapshots may have expired.
+    with contextlib.suppress(Exception):
+        for snapshot in islice(lake.iter_earlier_snapshots(), SNAPSHOTS_MAX):
+            if snapshot.count_rows(snapshot.files) == rows and matches_record(
+                snapshot.measure_content(hashes)
+            ):
+                return compute_content_digest(snapshot.read_table()) == compute_content_digest(
+                    lake.read_table()
+                )
+    return False
 
 
 def compare_with_record(

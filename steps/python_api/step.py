@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial, reduce
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
 from comity.node.client import (
     CodedReason,
@@ -126,6 +126,7 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
     ticket: Path | str | None = None,
     code_root: Path | str | None = None,
     revision: str = "",
+    unbound_reads: Literal["declared", "allow"] = "declared",
 ) -> contextlib.AbstractContextManager[Step]:
     """Run a `with` block as a governed step. The block runs only if the step is permitted.
 
@@ -153,6 +154,8 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
         ticket: A person's or agent's launch ticket file, to use instead of a credential. Defaults to `COMITY_TICKET`.
         code_root: The directory of Python files to hash as the step's code. Defaults to the caller's top-level package.
         revision: The commit that the code comes from, which is included in the step's records.
+        unbound_reads: With `allow`, the step may read an input whose record has no content hash even if the data may
+            have been written after that record, for example in audit mode. This never applies to an export's inputs.
 
     Raises:
         ConfigError: An argument is invalid, or the code can't be measured (hashed).
@@ -163,6 +166,10 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
     """
     permit_requests.validate_wait_max(wait_max_s)
     require_string_list("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
+    if unbound_reads not in ("declared", "allow"):
+        raise ConfigError(
+            f"Invalid value {unbound_reads!r} for unbound_reads. Expected 'declared' or 'allow'."
+        )
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_running_code(caller, code_root)
     node = resolve_project_node(
@@ -184,7 +191,9 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
         together=True,
     )
     request, code = attach_step_source(_attach_authorization(request, credential, ticket, node), code, caller)
-    return _run_governed_block(request, code, node, wait_max_s, input_locations, output_locations)
+    return _run_governed_block(
+        request, code, node, wait_max_s, input_locations, output_locations, is_waived=unbound_reads == "allow"
+    )
 
 
 class Step:
@@ -530,11 +539,14 @@ def _run_governed_block(
     wait_max_s: float,
     inputs: Sequence[AssetLocation],
     outputs: Sequence[AssetLocation],
+    *,
+    is_waived: bool,
 ) -> Generator[Step]:
     """Run a `with` block as a governed step: get a permit, yield the `Step`, and then commit its outputs."""
     # Frame 2 contains the `with` statement, and frame 1 belongs to contextlib.
     scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs])
+    lifecycle.input_facts.is_waived = is_waived
     block = Step(lifecycle, inputs, outputs)
     try:
         block._prefetch_partner_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

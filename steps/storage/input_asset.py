@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import CodedReason, NodeClient, ReadRequest, ReadResponse
+from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
 from comity.steps.storage.interfaces import (
     LAKE_TABLE_MEDIA_TYPE,
     AssetPartition,
@@ -44,8 +45,14 @@ def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[Cod
     remedy = ""
     if response.put_back:
         remedy = "That version is no longer stored here or has been modified. Materialize the asset again."
-    elif first.code == "content_changed":
+    elif first.code == "content_changed" and response.bound:
         remedy = "Materialize the asset again, or restore the recorded data."
+        asset = AssetName.from_id(str(first.parameters.get("asset", ""))).unescaped_path
+        if asset and not response.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
+            remedy += (
+                " To accept an intended change in a Dagster project, run"
+                f" `comity adopt {quote_asset_for_shell(asset)}`."
+            )
         if response.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             remedy += (
                 " If the table was compacted, run `comity adopt` for the asset or, if you use"

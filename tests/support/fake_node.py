@@ -54,6 +54,15 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
+from comity.node.client.stored_data_schemas import (
+    AdoptionPlan,
+    AdoptionPlanRequest,
+    InspectionsRequest,
+    InspectionsResponse,
+    LatestRecord,
+    LatestRecordsRequest,
+    LatestRecordsResponse,
+)
 from comity.node.intents.runs.launches import build_step_request
 
 MEMBER = "clinic-north.example"
@@ -261,6 +270,15 @@ class FakeNode:
             "/v1/releases": (ReleaseRequest, self.releases),
             "/v1/checks": (CheckRequest, self._check),
             "/v1/reads": (ReadRequest, self._read),
+            "/v1/latest-records": (
+                LatestRecordsRequest,
+                lambda form: LatestRecordsResponse([LatestRecord() for _ in form.partitions], "production"),
+            ),
+            "/v1/adoption-plans": (
+                AdoptionPlanRequest,
+                lambda form: [AdoptionPlan("adopt") for _ in form.candidates],
+            ),
+            "/v1/inspections": (InspectionsRequest, lambda _: InspectionsResponse()),
         }
         if path not in routes or method != "POST":
             raise ScriptedApiError(404, "not_found")

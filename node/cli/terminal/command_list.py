@@ -24,6 +24,7 @@ GROUPS: Final = {
     "Run pipelines": {
         "exec": "Run any command as a governed step.",
         "adopt": "Add existing data to the lineage.",
+        "inspect": "Check stored data against its records.",
         "code": "Sign code as its author or reviewer.",
         "launch": "Launch a Dagster run using your own key.",
         "preview": "Test a pull request in a preview environment.",

@@ -43,6 +43,7 @@ from comity.node.client.step_schemas import (
     StepRequest,
     WeightComponent,
 )
+from comity.node.client.stored_data_schemas import INSPECTION
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import resolve_asset_id
@@ -71,6 +72,7 @@ from comity.node.intents.drafting.drafts import (
     build_draft_evaluation_context,
     collect_output_columns,
     find_missing_inputs,
+    is_about_existing_data,
 )
 from comity.node.intents.drafting.execution_modes import (
     ChosenDraft,
@@ -153,7 +155,9 @@ def explain_step(
             inputs_supposed=sorted(missing),
         )
 
-    request = resolved_request = add_filter_list_inputs(core, request)
+    # An inspection doesn't check list filters, so it needs no list, and its result must not depend on one.
+    is_inspection = (request.orchestrator, request.step) == INSPECTION
+    request = resolved_request = request if is_inspection else add_filter_list_inputs(core, request)
     cores = core.coalitions.list_cores_with_replacement(core)
     for coalition in cores:
         resolved_request = _infer_input_partitions(coalition, resolved_request)
@@ -168,7 +172,7 @@ def explain_step(
         [explain_in_coalition(decider, coalition_request) for decider, coalition_request in requests.items()],
     )
     # Skip this check for draft policies, because a trial of a draft reports only what its rules would decide.
-    if response.outcome in PERMITTED_OUTCOMES and core in core.coalitions:
+    if response.outcome in PERMITTED_OUTCOMES and core in core.coalitions and not is_inspection:
         try:
             require_step_filter_lists_current(
                 core, request, (obligation for out in response.outputs for obligation in out.obligations)
@@ -233,7 +237,8 @@ def build_hypothetical_context(
     existing_inputs = [
         entry for entry in request.inputs if resolve_asset_id(core, entry.asset) not in assumed_inputs
     ]
-    explain_request = replace(request, orchestrator=ORCHESTRATOR, inputs=existing_inputs)
+    orchestrator = request.orchestrator if is_about_existing_data(request) else ORCHESTRATOR
+    explain_request = replace(request, orchestrator=orchestrator, inputs=existing_inputs)
     chosen = draft_in_lowest_impact_mode(core, explain_request, defaults, tier)
     context = build_draft_evaluation_context(core, chosen.draft)
     inputs = tuple(

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
+from comity.node.intents.drafting.adoption_inputs import add_replaced_versions_as_inputs
 from comity.node.intents.drafting.credentials_and_tickets import (
     StepDefaults,
     get_coalition_defaults,
@@ -24,6 +25,7 @@ from comity.node.intents.drafting.deciding_coalitions import (
 from comity.node.intents.drafting.drafts import (
     CoalitionStepRequest,
     find_missing_inputs,
+    is_about_existing_data,
     is_covered_by_audit_mode,
     is_governed,
     require_coalitions_available,
@@ -70,6 +72,9 @@ def split_step_request(
         `RequestRefusedError`: for the same reasons as `split_step_by_coalition` and `build_coalition_requests`.
     """
     first, *others = cores
+    if is_about_existing_data(request):
+        realm = realm or predict_environment(first, request.credential, request.ticket)
+        request = add_replaced_versions_as_inputs(first, request, realm)
     if not others:
         # With only one coalition, the request needs no splitting.
         return {first: request} if is_governed(first, request) and request.outputs else {}

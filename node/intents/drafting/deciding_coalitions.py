@@ -25,7 +25,7 @@ from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
-from comity.protocol.bodies.execution import ADOPTION, MaterializationRecord
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -168,8 +168,6 @@ def split_step_by_coalition(
     """
     first = cores[0]
     require_coalitions_available(first, request)
-    if (request.orchestrator, request.step) == ADOPTION:
-        request = _add_replaced_versions_as_inputs(cores, request, realm)
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
     for entry in request.inputs:
         asset = resolve_asset_id(first, entry.asset)
@@ -216,26 +214,6 @@ def split_step_by_coalition(
     deciding = [core for core in present if any(core in output.deciders for output in outputs.values())]
     _require_unexpired_certificates(deciding)
     return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_sole_member))
-
-
-def _add_replaced_versions_as_inputs(
-    cores: Sequence[CoalitionCore], request: StepRequest, realm: str
-) -> StepRequest:
-    """Make the request to adopt existing data list the versions that it replaces as inputs.
-
-    The adopted data then inherits the owners and classes of those versions.
-    """
-    slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in request.outputs)
-    known = [
-        out
-        for out, asset in slots
-        if find_latest_input_version(cores, asset, out.partition, realm) is not None
-    ]
-    return replace(
-        request,
-        inputs=[InputSpec(output.asset, output.partition) for output in known],
-        outputs=[replace(output, reads=[output.asset]) for output in request.outputs],
-    )
 
 
 def _plan_outputs(

@@ -25,6 +25,7 @@ from comity.attestation.state_machines.vote_request_records import gather_suppor
 from comity.node.client.launch_schemas import is_continuation
 from comity.node.client.problems import RequestRefusedError, format_truncated_list, parse_hex_id
 from comity.node.client.step_schemas import OutputSpec, StepRequest
+from comity.node.client.stored_data_schemas import INSPECTION
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.core.heads import get_highest_generations, get_previous_versions, list_effective_heads
@@ -135,6 +136,11 @@ def resolve_output_asset_ids(core: CoalitionCore, request: StepRequest) -> dict[
         name: resolve_asset_id(core, name)
         for name in dict.fromkeys(output.asset for output in request.outputs)
     }
+
+
+def is_about_existing_data(request: StepRequest) -> bool:
+    """Check whether a request comes from `comity adopt` or `comity inspect`, which write nothing."""
+    return (request.orchestrator, request.step) in (ADOPTION, INSPECTION)
 
 
 def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
@@ -594,6 +600,12 @@ def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: st
     newest, missing = resolve_input_versions(
         core, ((slot.asset, slot.partition) for slot in request.inputs), realm, output_columns
     )
+    if is_about_existing_data(request):
+        # A replaced version may have columns that the policy now withholds. The stored rows are checked instead.
+        replaced = {(resolve_asset_id(core, output.asset), output.partition) for output in request.outputs}
+        heads = {slot: list_effective_heads(core, *slot, realm) for slot in missing if slot in replaced}
+        newest.update(found[0].actuation for found in heads.values() if found)
+        missing = [slot for slot in missing if not heads.get(slot)]
     if missing:
         asset, partition = missing[0]
         require_input_meets_current_policy(core, asset, partition, realm, output_columns)

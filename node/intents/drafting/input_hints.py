@@ -19,7 +19,7 @@ def format_audit_mode_hint(core: CoalitionCore, asset: str) -> str:
     return (
         "The asset is in audit mode, so its versions have no lineage. Start enforcing it with `comity"
         f" audit-mode end {name}`. Then materialize it again, or adopt its existing data with `comity adopt"
-        f" {name} --file FILE`."
+        f" {name}`."
     )
 
 
@@ -36,7 +36,10 @@ def format_missing_input_hint(
     known = [head.partition for head in list_effective_heads(core, asset, realm=realm)]
     if known:
         partition_list = format_truncated_list([repr(key) for key in known])
+        command = f"comity adopt {quote_for_shell(format_local_asset_name(core, asset))}"
         advice = " Materialize the missing partition in a governed step first." if partition else ""
+        if partition and core.record_set.epoch.find_asset_writer(asset) == core.identity.member:
+            advice += f" If it was written before Comity, adopt it with `{command}`."
         return f"The known partitions are {partition_list}.{advice}"
     if has_preview_version(core, asset):
         return (
@@ -61,5 +64,5 @@ def format_missing_input_hint(
     name = quote_for_shell(",".join(format_local_asset_name(core, name) for name in own_assets))
     return (
         "Materialize the asset in a governed step first. In a Dagster project, you can instead adopt its"
-        f" existing data with `comity adopt {name} --file FILE`."
+        f" existing data with `comity adopt {name}`."
     )

@@ -24,6 +24,7 @@ from comity.node.client.version_responses import (
     AssetUses,
     DerivedAssetsResponse,
     ExecReport,
+    InspectionReport,
     Lineage,
     PartitionList,
 )
@@ -41,6 +42,7 @@ _TYPES: Final[Mapping[str, type]] = {
     "lineage show": Lineage,
     "uses": AssetUses,
     "adopt": AdoptionReport,
+    "inspect": InspectionReport,
     "exec": ExecReport,
     "audit-mode report": AuditModeReport,
     "observe report": AuditModeReport,

@@ -159,7 +159,7 @@ async def test_report_advises_enforcing_upstream_assets_first(autojump_clock: tr
         "",
     )
     seen.note(form("plain/b", "plain/a", run="run-3"))
-    assert seen.said("command", pattern="plain/b")[0] == "comity adopt plain/a --file FILE"
+    assert seen.said("command", pattern="plain/b")[0] == "comity adopt plain/a"
 
 
 async def test_report_groups_assets_with_same_advice(autojump_clock: trio.testing.MockClock) -> None:

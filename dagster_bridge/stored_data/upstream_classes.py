@@ -1,4 +1,4 @@
-"""Propagates column classes through a project's asset graph, for the data that `comity adopt` records.
+"""Propagates column classes through a project's asset graph, for data that no governed step wrote.
 
 An adopted version lists no upstream assets, so the voters can't propagate their classes. Its intent instead states the
 classes that its columns would inherit by name, or through dbt's SQL or Dagster's column lineage.
@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 import dagster as dg
 
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, get_asset_id_from_graph
-from comity.dagster_bridge.introspection.column_facts import build_column_annotations
+from comity.dagster_bridge.introspection.column_facts import build_column_annotations, is_traced_from_sql
 from comity.dagster_bridge.introspection.internals import AssetGraph
+from comity.dagster_bridge.stored_data.project import SelectedAsset, SelectedPartition, StoredProject
 from comity.node.client import ColumnAnnotationSpec, NodeClient
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.sql_tracing.columns import ALL_COLUMNS
@@ -37,11 +38,38 @@ class UpstreamClasses:
 
     notes: list[ColumnAnnotationSpec]
     has_classified_source: bool
+    is_untraced: bool
+    """Whether a column may be a copy of a classified upstream column that neither SQL nor column lineage reveals."""
     problem: str
     """Why an intent can't state the inherited classes, or an empty string if it can."""
 
 
-def trace_upstream_classes(
+def add_upstream_classes(
+    project: StoredProject, partitions: Iterable[SelectedPartition]
+) -> dict[dg.AssetKey, UpstreamClasses]:
+    """Add the inherited classes to the annotations of the partitions' assets, and return what the trace found."""
+    columns, assets, has_new_columns = (
+        defaultdict[dg.AssetKey, set[str]](set),
+        set[SelectedAsset](),
+        set[dg.AssetKey](),
+    )
+    for selected in partitions:
+        stored, recorded = selected.stored.columns, {name.casefold() for name in selected.record.columns}
+        assets.add(selected.asset)
+        columns[selected.asset.key].update(stored)
+        if recorded and any(name.casefold() not in recorded for name in stored):
+            has_new_columns.add(selected.asset.key)
+    traced = _trace_upstream_classes(project.graph, project.client, columns)
+    for asset in assets:
+        if upstream := traced.get(asset.key):
+            asset.notes = upstream.notes
+            # Somebody may have added the column by hand, in which case the asset's SQL says nothing about it.
+            if asset.key in has_new_columns and upstream.has_classified_source:
+                traced[asset.key] = replace(upstream, is_untraced=True)
+    return traced
+
+
+def _trace_upstream_classes(
     graph: AssetGraph, client: NodeClient, columns: Mapping[dg.AssetKey, Collection[str]]
 ) -> dict[dg.AssetKey, UpstreamClasses]:
     """Return the classes of the given assets that have upstream assets, and of those upstream assets.
@@ -55,6 +83,7 @@ def trace_upstream_classes(
     for key in _list_with_ancestors(graph, [key for key in columns if graph.get(key).parent_keys]):
         node, known = graph.get(key), set(columns.get(key, ()))
         notes = {note.name: note for note in build_column_annotations(node.metadata)}
+        declared = set(notes)
         parents = [parent for parent in node.parent_keys if parent in passed_on]
         classes = _inherit_classes([passed_on[parent] for parent in parents], known, notes.values())
         names = sorted(name for name in classes if name in known or not name.startswith(WILDCARD))
@@ -78,7 +107,11 @@ def trace_upstream_classes(
         has_classified_source = any(
             passed_on[parent] or result[parent].has_classified_source for parent in parents
         )
-        result[key] = UpstreamClasses(list(notes.values()), has_classified_source, problem)
+        explained = {*declared, *found.plain, *found.assigned}
+        is_traced = is_traced_from_sql(node.metadata) or (bool(known) and known <= explained)
+        result[key] = UpstreamClasses(
+            list(notes.values()), has_classified_source, has_classified_source and not is_traced, problem
+        )
     return result
 
 

@@ -1,0 +1,309 @@
+"""Implements `comity inspect`, which compares stored data with its records and with the current policy.
+
+This is the read-only half of adoption. The node evaluates the policy locally and nothing is signed, so partners don't
+vote. The node displays the results, but decides nothing from them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from comity.dagster_bridge.stored_data.project import (
+    PARTNER_REASON,
+    SelectedAsset,
+    SelectedPartition,
+    StoredProject,
+    open_stored_project,
+)
+from comity.dagster_bridge.stored_data.upstream_classes import add_upstream_classes
+from comity.node.client import PermittedOutput
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.stored_data_schemas import (
+    FAILED_INSPECTIONS,
+    INSPECTION,
+    INSPECTION_LABELS,
+    InspectionResult,
+    InspectionStatus,
+    PartitionName,
+)
+from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
+from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
+from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.lifecycle.errors import DENIAL_ERRORS
+from comity.steps.lifecycle.exports import StepExports
+from comity.steps.lifecycle.permit_requests import format_reasons
+from comity.steps.tables.formats import UnwritableError
+
+_EXCLUSION_REASONS: Final = {
+    "partner": PARTNER_REASON,
+    "ungoverned": "no policy covers it",
+    "outside_of_token": "this worker's token doesn't cover it",
+}
+_NO_LOCATION: Final = (
+    "Comity doesn't know where the data is stored. Specify its location in `comity/data` metadata."
+)
+_SEVERITY: Final = list(INSPECTION_LABELS)
+
+
+@dataclass
+class _Inspection:
+    """One run of `comity inspect`, and its results so far."""
+
+    project: StoredProject
+    results: dict[SelectedPartition, InspectionResult] = field(
+        default_factory=dict[SelectedPartition, InspectionResult]
+    )
+    skipped: dict[SelectedAsset, str] = field(default_factory=dict[SelectedAsset, str])
+    permits: dict[SelectedPartition, PermittedOutput] = field(
+        default_factory=dict[SelectedPartition, PermittedOutput]
+    )
+    unchecked: defaultdict[SelectedPartition, list[str]] = field(default_factory=lambda: defaultdict(list))
+    refused: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
+
+    def inspect_batch(self, batch: Sequence[SelectedPartition]) -> None:
+        """Inspect partitions whose data has been hashed, and report the results to the node."""
+        stored: list[SelectedPartition] = []
+        for selected in batch:
+            if reason := _explain_skip(selected):
+                self.skipped.setdefault(selected.asset, reason)
+            else:
+                stored.append(selected)
+        self._predict_permits(
+            [selected for selected in stored if not selected.problem and not _is_proven(selected)]
+        )
+        results: dict[PartitionName, SelectedPartition] = {}
+        for selected in stored:
+            permitted = self.permits.pop(selected, None)
+            if permitted is not None and selected.is_upload(permitted):
+                self.skipped.setdefault(selected.asset, "it is an export that stores no table")
+            elif not selected.problem and not selected.stored.is_readable and not _has_known_data(selected):
+                self.skipped.setdefault(selected.asset, "it has no record, and no known location")
+            else:
+                self.results[selected], results[selected.name] = self._inspect(selected, permitted), selected
+        for name in self.project.records.report_inspections(
+            [self.results[each] for each in results.values()]
+        ):
+            del self.results[results[name]]
+            self.skipped[results[name].asset] = "a step was writing it during the inspection"
+
+    def _predict_permits(self, partitions: Sequence[SelectedPartition]) -> None:
+        """Have the node evaluate the policy for each partition, with the classes that its columns inherit."""
+        changed = [selected for selected in partitions if not selected.stored.matches(selected.record)]
+        for selected in changed:
+            with selected.catch_read_errors():
+                _ = selected.stored.columns
+        try:
+            add_upstream_classes(self.project, [selected for selected in changed if not selected.problem])
+        except DENIAL_ERRORS:
+            for selected in changed:
+                self.unchecked[selected].append(
+                    "the classes of upstream assets, which this worker can't look up"
+                )
+        by_purpose = defaultdict[str, list[SelectedPartition]](list)
+        for selected in partitions:
+            by_purpose[self.project.get_purpose(selected.asset)].append(selected)
+        for group in by_purpose.values():
+            self._evaluate(group)
+
+    def _evaluate(self, partitions: Sequence[SelectedPartition]) -> None:
+        project = self.project
+        request = project.build_request(INSPECTION[1], partitions)
+        exports, outputs = StepExports(project.client, request, project.code.root), list[PermittedOutput]()
+        try:
+            response = project.client.explain(request)
+        except DENIAL_ERRORS as exc:
+            problem, is_refused = str(exc), False
+        else:
+            # A step that waits, for example for an approval, gets the same restrictions once it may run.
+            outputs = [
+                *(output for lifted in reversed(response.lifted) for output in lifted),
+                *response.outputs,
+            ]
+            problem, is_refused = (
+                format_reasons(response.causes or response.needs),
+                response.outcome == "refuse",
+            )
+            if response.outcome == "ungoverned":
+                return
+        by_name = {
+            PartitionName(AssetName.from_id(each.asset).path, each.partition): each for each in outputs
+        }
+        missing = defaultdict[SelectedAsset, list[SelectedPartition]](list)
+        for selected in partitions:
+            if (output := by_name.get(selected.name)) is not None:
+                self.permits[selected] = exports.apply_local_settings(output)
+            else:
+                missing[selected.asset].append(selected)
+        for group in missing.values():
+            if len(group) < len(partitions):
+                self._evaluate(group)
+                continue
+            names = [selected.name for selected in group]
+            records = project.records.list_latest_records(names, with_refusals=True) if is_refused else ()
+            self.refused.update(
+                selected for selected, record in zip(group, records, strict=False) if record.is_refused
+            )
+            for selected in group:
+                self.unchecked[selected].append(
+                    f"the current policy, which gives this inspection no permit ({problem})"
+                )
+
+    def _inspect(self, selected: SelectedPartition, permitted: PermittedOutput | None) -> InspectionResult:
+        result = InspectionResult(
+            selected.asset.name,
+            "unreadable",
+            selected.partition,
+            selected.record.actuation,
+            unchecked=self.unchecked.pop(selected, []),
+        )
+        if selected in self.refused:
+            return replace(
+                result,
+                status="violates",
+                reason="The current policy refuses the step that wrote it.",
+                unchecked=[],
+            )
+        if not selected.problem:
+            with selected.catch_read_errors():
+                return _compare_and_check(selected, permitted, result)
+        return replace(result, reason=selected.problem)
+
+    def build_report(self, left_out: list[SkippedAsset]) -> InspectionReport:
+        by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)
+        for selected, result in self.results.items():
+            by_asset[selected.asset].append(result)
+        left_out += [
+            SkippedAsset(asset=asset.display_name, partitions=0, why=reason)
+            for asset, reason in self.skipped.items()
+            if asset not in by_asset or reason.startswith("a step")
+        ]
+        return InspectionReport(assets=[_summarize(*entry) for entry in by_asset.items()], left_out=left_out)
+
+
+def inspect(values: Mapping[str, Any], say: Callable[[str], None]) -> InspectionReport:
+    """Compare the selected assets' stored data with their records and the current policy, and return a report.
+
+    `values` contains the fields of `SelectionOptions`.
+
+    Raises:
+        `ComityError`: if the project or an asset doesn't exist, or the node doesn't respond.
+    """
+    with open_stored_project(values) as project:
+        inspection, left_out = _Inspection(project), list[SkippedAsset]()
+        for batch in project.iter_batches(project.select_assets(left_out), say, avoids_charges=True):
+            inspection.inspect_batch(batch)
+        return inspection.build_report(left_out)
+
+
+def _explain_skip(selected: SelectedPartition) -> str:
+    if selected.record.excluded:
+        return _EXCLUSION_REASONS[selected.record.excluded]
+    return (
+        "it has no record and no stored data" if selected.is_missing and not selected.record.actuation else ""
+    )
+
+
+def _has_known_data(selected: SelectedPartition) -> bool:
+    return bool(selected.record.actuation or selected.stored.content.seal)
+
+
+def _is_proven(selected: SelectedPartition) -> bool:
+    """Check whether the data is exactly what a governed step wrote, and checked, under the current policy."""
+    return selected.record.is_checked and selected.stored.matches(selected.record)
+
+
+def _compare_and_check(
+    selected: SelectedPartition, permitted: PermittedOutput | None, result: InspectionResult
+) -> InspectionResult:
+    stored, record = selected.stored, selected.record
+    if permitted is not None and (permitted.export is not None or is_withholding_data(permitted)):
+        stored.hash_if_deferred()
+    unchecked = list(result.unchecked)
+    if stored.content.seal:
+        unchecked.append("sealed data, of which only the header was compared")
+    elif _is_proven(selected):
+        unchecked += describe_unchecked_obligations(
+            each for each in record.restrictions if each.code in LIST_FILTERS
+        )
+    elif permitted is not None and stored.is_readable:
+        try:
+            unchecked += [
+                *check_provable_obligations(stored.check, permitted),
+                *stored.list_unchecked(permitted),
+            ]
+        except UnwritableError as exc:
+            if exc.cause.code != NOT_ENFORCEABLE:
+                columns = [
+                    name for name in stored.list_withheld_columns(permitted) if not looks_like_email(name)
+                ]
+                more = (
+                    f" Withheld columns with values: {format_column_names(columns)}."
+                    if len(columns) > 1
+                    else ""
+                )
+                return replace(result, status="violates", reason=exc.problem + more, columns=columns)
+            unchecked.append(f"the current policy ({exc.problem})")
+    status, reason = _compare_with_record(selected, permitted)
+    return replace(result, status=status, reason=reason, unchecked=unchecked)
+
+
+def _compare_with_record(
+    selected: SelectedPartition, permitted: PermittedOutput | None
+) -> tuple[InspectionStatus, str]:
+    stored, record = selected.stored, selected.record
+    if not record.actuation:
+        return "changed", "The stored data has no record."
+    if stored.matches(record):
+        return "columns_match" if stored.content.seal else "matches", ""
+    if not stored.is_readable and not stored.content.seal:
+        return "unreadable", _NO_LOCATION
+    difference = _describe_column_changes(stored.columns, record.columns, permitted)
+    if stored.is_comparable(record):
+        if stored.is_compacted(record):
+            return "changed", "The table was compacted. Its rows are unchanged, but it must be adopted again."
+        return "changed", f"The content hash differs from its record. {difference}".strip()
+    if not (stored.columns and record.columns):
+        return "unreadable", "Neither a content hash nor a list of columns can be compared with its record."
+    return ("changed", difference) if difference else ("columns_match", "")
+
+
+def _describe_column_changes(
+    stored: Sequence[str], recorded: Sequence[str], permitted: PermittedOutput | None
+) -> str:
+    """Describe the columns that were added or removed since a record, or return an empty string if there are none.
+
+    A record omits withheld columns, which may remain as empty placeholders, and the bookkeeping columns of the loading
+    tool dlt. It includes the columns of dlt's child tables.
+    """
+    if not (stored and recorded):
+        return ""
+    old, new = {name.casefold() for name in recorded}, {name.casefold() for name in stored}
+    visible = stored if permitted is None else permitted.filter_allowed_columns(stored)
+    added = [name for name in visible if name.casefold() not in old and not name.startswith("_dlt_")]
+    removed = [name for name in recorded if name.casefold() not in new and NESTED_SEPARATOR not in name]
+    changes = (("Added", added), ("Removed", removed))
+    return " ".join(f"{verb} columns: {format_column_names(names)}." for verb, names in changes if names)
+
+
+def _summarize(asset: SelectedAsset, results: Sequence[InspectionResult]) -> InspectedAsset:
+    worst = max(results, key=lambda result: _SEVERITY.index(result.status))
+    failed = [
+        result.partition for result in results if result.partition and result.status in FAILED_INSPECTIONS
+    ]
+    others = [partition for partition in failed if partition != worst.partition]
+    reason = f"Partition {worst.partition}: {worst.reason}" if failed else worst.reason
+    return InspectedAsset(
+        asset=asset.display_name,
+        status=worst.status,
+        reason=reason + (f" These partitions failed too: {format_truncated_list(others)}." if others else ""),
+        partitions=len(results),
+        failed_partitions=failed,
+        unchecked=list(dict.fromkeys(item for result in results for item in result.unchecked)),
+    )

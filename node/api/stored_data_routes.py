@@ -1,0 +1,88 @@
+"""The API routes with which `comity adopt` and `comity inspect` compare stored data with records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from starlette.responses import Response
+
+from comity.node.api.context import (
+    NodeContextParam,
+    build_json_response,
+    create_role_routes,
+    run_generator_incrementally,
+)
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import ReadRequest, RefusalRequest
+from comity.node.client.stored_data_schemas import (
+    PARTITIONS_PER_REQUEST_MAX,
+    AdoptionPlan,
+    AdoptionPlanRequest,
+    LatestRecord,
+    LatestRecordsRequest,
+    LatestRecordsResponse,
+    PartitionName,
+)
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.replaced_versions import describe_latest_record
+from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
+from comity.node.intents.drafting.credentials_and_tickets import predict_environment
+from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+
+PARTITIONS_PER_CALL: Final = 50
+"""The number of partitions to handle before yielding the worker thread, so that votes aren't delayed."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+routes = create_role_routes("bridge")
+
+
+def _map_incrementally(function: Callable[[T], R], items: Sequence[T]) -> Iterator[list[R] | None]:
+    if len(items) > PARTITIONS_PER_REQUEST_MAX:
+        raise RequestRefusedError(
+            "form_invalid", f"Specify at most {PARTITIONS_PER_REQUEST_MAX:,} partitions.", 422
+        )
+    results: list[R] = []
+    for start in range(0, len(items), PARTITIONS_PER_CALL):
+        results += map(function, items[start : start + PARTITIONS_PER_CALL])
+        yield None
+    yield results
+
+
+@routes.post("/latest-records", LatestRecordsResponse)
+async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) -> Response:
+    """Describe the latest records of some partitions. Workers see only their own assets."""
+    await at.authorize_request(RefusalRequest("", "", [], ""))
+    await at.service.call(sync_audit_mode, at.core)
+    realm = await at.service.call(predict_environment, at.core, body.credential, "")
+
+    def describe(name: PartitionName) -> LatestRecord:
+        if not at.is_in_scope(ReadRequest("", name.asset, "", 0, realm=realm)):
+            return LatestRecord("outside_of_token")
+        return describe_latest_record(
+            at.core,
+            resolve_asset_id(at.core, name.asset),
+            name.partition,
+            realm,
+            with_refusals=body.with_refusals,
+        )
+
+    records = await run_generator_incrementally(at.service, _map_incrementally(describe, body.partitions))
+    restores = await at.service.call(at.core.restore_state.read_restores)
+    return build_json_response(
+        LatestRecordsResponse(records, realm, [(restore.backup, restore.at) for restore in restores])
+    )
+
+
+@routes.post("/adoption-plans", list[AdoptionPlan])
+async def plan_adoptions(at: NodeContextParam, body: AdoptionPlanRequest) -> Response:
+    """Decide for some partitions whether their records are current, and whether their data can be adopted."""
+    if at.worker is not None:
+        # A plan depends on the records of upstream assets, which may be outside a worker's scope.
+        raise RequestRefusedError("outside_of_token", "Run `comity adopt` on the node's machine.")
+    realm = await at.service.call(predict_environment, at.core, body.credential, "")
+    planner = await at.service.call(AdoptionPlanner, at.core, body.graph, realm)
+    plans = _map_incrementally(planner.plan_adoption, body.candidates)
+    return build_json_response(await run_generator_incrementally(at.service, plans))

@@ -1,0 +1,84 @@
+"""The `comity inspect` command, which compares a Dagster project's stored data with its records and the policy."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import typer
+
+from comity.node.cli.running.stored_projects import (
+    FileOption,
+    ModuleOption,
+    PurposeOption,
+    SelectionArgument,
+    locate_project,
+    run_entry_point,
+)
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import CommonOptions
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS
+from comity.node.messages.escaping import escape_inline, quote_for_shell
+
+if TYPE_CHECKING:
+    from comity.node.client.version_responses import InspectedAsset, InspectionReport
+
+app = create_command_group()
+
+
+@register_command(
+    app, "inspect", "comity inspect '*'", "comity inspect partner_export --file definitions.py --json"
+)
+def inspect(
+    at: CommonOptions,
+    select: SelectionArgument,
+    file: FileOption = None,
+    module: ModuleOption = "",
+    purpose: PurposeOption = "",
+) -> None:
+    """Check that stored data still matches its records and complies with the current policy.
+
+    Each asset gets one of five results: it matches its record, its columns match (the content was not compared),
+    it changed outside Comity, it violates the current policy, or it could not be read. The command exits with 1
+    for the last three. No data is modified, and nothing is signed.
+
+    Set DAGSTER_HOME to the same value that your runs use. The command also works on a worker, for the assets that
+    the worker's token covers.
+    """
+    from comity.node.client.connections import read_worker_access
+
+    project = locate_project(file, module)
+    is_worker = at.home is None and read_worker_access() is not None
+    home = "" if is_worker else str(at.load_signing_context().home.path)
+    report: InspectionReport = run_entry_point(
+        "inspect", {**project, "home": home, "select": select, "purpose": purpose}
+    )
+    print_output(report, at.as_json, lambda out: _print_inspection_report(out, report))
+    if any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"]):
+        raise typer.Exit(NEGATIVE)
+
+
+def _format_details(entry: InspectedAsset) -> str:
+    unchecked = f"Not checked: {'; '.join(entry['unchecked'])}." if entry["unchecked"] else ""
+    return escape_inline(f"{entry['reason']} {unchecked}".strip())
+
+
+def _print_inspection_report(out: Console, report: InspectionReport) -> None:
+    rows = [
+        (
+            escape_inline(entry["asset"]),
+            entry["partitions"],
+            INSPECTION_LABELS[entry["status"]],
+            _format_details(entry),
+        )
+        for entry in report["assets"]
+    ]
+    rows += [(escape_inline(entry["asset"]), 0, "skipped", entry["why"]) for entry in report["left_out"]]
+    print_table(out, ("asset", "versions", "result", ""), rows, "Nothing was inspected.")
+    statuses = {entry["status"] for entry in report["assets"]}
+    if "violates" in statuses:
+        out.print("Materialize each asset that violates the policy again, and check who has read it since.")
+    if changed := [entry["asset"] for entry in report["assets"] if entry["status"] == "changed"]:
+        out.print("Materialize each changed asset again or, if the change was intended, record it with:")
+        out.print(f"  comity adopt {quote_for_shell(','.join(changed))}")

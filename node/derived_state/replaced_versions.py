@@ -1,0 +1,140 @@
+"""Describes the version that stored data is compared with, and that an adoption replaces and inherits from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.node.client.step_schemas import CodedReason, ColumnAnnotationSpec
+from comity.node.client.stored_data_schemas import LatestRecord
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import is_asset_governed, list_unrecorded_coalitions, require_governance
+from comity.node.derived_state.record_gaps import Version, list_latest_versions
+from comity.node.derived_state.results import explain_outdated_permit
+from comity.node.derived_state.step_responses import convert_obligation_for_step
+from comity.node.derived_state.stricter_rules import is_refused_by_current_rules
+from comity.node.derived_state.versions import is_adopted, is_derived, list_adverse_findings
+from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.serialization.name_escaping import unescape_column_name
+
+
+@dataclass(frozen=True)
+class ReplacedVersion:
+    """A partition's latest version, with its record in each coalition that has one."""
+
+    records: list[tuple[CoalitionCore, Version]]
+
+    @staticmethod
+    def find(core: CoalitionCore, asset: str, partition: str, realm: str) -> ReplacedVersion | None:
+        records = list_latest_versions(core, asset, partition, realm)
+        return ReplacedVersion(records) if records else None
+
+    @property
+    def body(self) -> MaterializationRecord:
+        return self.records[0][1].body
+
+    @property
+    def is_hashed(self) -> bool:
+        return self.body.content.bound_by != "nothing"
+
+    @property
+    def is_derived(self) -> bool:
+        return is_derived(*self.records[0])
+
+    @property
+    def partner_owners(self) -> set[str]:
+        states = (version.header.governance for _, version in self.records)
+        return {owner for state in states if state for owner in state.owners} - {
+            self.records[0][0].identity.member
+        }
+
+    @property
+    def data_classes(self) -> set[str]:
+        states = (version.header.governance for _, version in self.records)
+        return {name for state in states if state for name in state.data_classes}
+
+    @property
+    def is_own_source(self) -> bool:
+        """Whether the version inherited nothing, so that the policy alone gives it its owner and asset classes."""
+        return not self.is_derived and not self.partner_owners
+
+    @cached_property
+    def objections(self) -> list[CodedReason]:
+        """The reasons why no step may read the version, such as a failed check or an invalidation."""
+        findings = (finding for record in self.records for finding in list_adverse_findings(*record))
+        return [convert_cause_to_reason(finding.cause) for finding in findings]
+
+    def list_unrecorded_coalitions(self) -> list[str]:
+        return list_unrecorded_coalitions(self.records[0][0], self.body.asset, dict(self.records))
+
+    def is_content_reported(self) -> bool:
+        """Check whether a report is about this content itself, and not only about a version that it replaced."""
+        for core, newest in self.records:
+            version: Version | None = newest
+            while version is not None and version.body.content.digest == newest.body.content.digest:
+                if core.record_set.list_adverse_records({version.id}):
+                    return True
+                previous = version.body.previous if is_adopted(core, version.body) else None
+                version = core.record_set.get(previous, MaterializationRecord)
+        return False
+
+    def iter_unassigned_classes(self) -> Iterator[ColumnAnnotationSpec]:
+        """Yield the column classes that the records list, but that the current policies don't assign."""
+        for core, version in self.records:
+            governance, state, body = require_governance(core), version.header.governance, version.body
+            recorded = get_column_labels(
+                governance, state.column_classes if state else (), body.content.columns, body.asset
+            )
+            assigned = get_column_labels(governance, (), body.content.columns, body.asset)
+            for name, labels in recorded.items():
+                classes = (
+                    {label[0] for label in labels} - {label[0] for label in assigned.get(name, ())} - {PLAIN}
+                )
+                if classes:
+                    yield ColumnAnnotationSpec(unescape_column_name(name), sorted(classes))
+
+
+def describe_latest_record(
+    core: CoalitionCore, asset: str, partition: str, realm: str, *, with_refusals: bool = False
+) -> LatestRecord:
+    """Describe a partition's latest record for comparison with its stored data. `asset` is a fully qualified ID."""
+    if find_partner_writer(core, asset):
+        return LatestRecord("partner")
+    core.coalitions.require_coalitions_available([asset])
+    if (latest := ReplacedVersion.find(core, asset, partition, realm)) is None:
+        is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
+        return LatestRecord("" if is_governed else "ungoverned")
+    content, states = latest.body.content, (version.header.governance for _, version in latest.records)
+    restrictions = [
+        convert_obligation_for_step(obligation)
+        for state in states
+        if state is not None
+        for obligation in state.restrictions
+        if obligation.code in VALUE_OBLIGATIONS
+    ]
+    is_checked = not latest.list_unrecorded_coalitions() and not any(
+        is_adopted(coalition, version.body) or explain_outdated_permit(coalition, version)
+        for coalition, version in latest.records
+    )
+    return LatestRecord(
+        actuation=latest.records[0][1].id.hex(),
+        digest=content.digest.hex() if latest.is_hashed else "",
+        size=content.size,
+        media_type=content.media_type,
+        columns=list(map(unescape_column_name, content.columns)),
+        restrictions=restrictions,
+        is_sealed=bool(latest.body.seal),
+        is_checked=is_checked,
+        is_refused=with_refusals and any(is_refused_by_current_rules(*record) for record in latest.records),
+    )
+
+
+def find_partner_writer(core: CoalitionCore, asset: str) -> str:
+    """Return the partner that writes an asset, or an empty string if no other member of any coalition does."""
+    writers = (coalition.record_set.epoch.find_asset_writer(asset) for coalition in core.coalitions)
+    return next((writer for writer in writers if writer not in (None, core.identity.member)), "") or ""

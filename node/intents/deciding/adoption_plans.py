@@ -1,0 +1,270 @@
+"""Plans `comity adopt`: decides whether a record is current, its data can be adopted, or the asset must be rebuilt.
+
+Replacing a record never removes protection, and an adoption never signs lineage that nobody observed. So the answer is
+to rebuild wherever an owner, a class, a hash, or a failed check would be lost. The rows themselves are checked against
+the permit afterward, in the pipeline's process (see `steps/enforcement/existing_data.py`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from graphlib import CycleError, TopologicalSorter
+from typing import Final
+
+from comity.node.client.export_schemas import OUTGOING
+from comity.node.client.problems import RequestRefusedError, format_clause, format_truncated_list
+from comity.node.client.stored_data_schemas import AdoptionCandidate, AdoptionPlan, ProjectGraph, RecordGap
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
+from comity.node.derived_state.exports import get_export_kind
+from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps, remember_lost_writes
+from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
+from comity.node.derived_state.versions import find_original_version, is_adopted
+from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
+
+_STANDARD_CLASSES: Final = frozenset({"internal", OUTGOING})
+"""The asset classes that only tell exports from other assets, and so say nothing about downstream data."""
+_REBUILD: Final = "Materialize the asset again."
+_CURRENT: Final = AdoptionPlan("current")
+
+
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    """What an asset's data may have inherited from the assets upstream of it, or passes on to its readers."""
+
+    partners: frozenset[str] = frozenset()
+    classes: frozenset[str] = frozenset()
+    is_untraced: bool = False
+
+    def __or__(self, other: _Origin) -> _Origin:
+        return _Origin(
+            self.partners | other.partners,
+            self.classes | other.classes,
+            self.is_untraced or other.is_untraced,
+        )
+
+
+class AdoptionPlanner:
+    """Plans the adoption of the assets of one project, in one environment."""
+
+    def __init__(self, core: CoalitionCore, graph: ProjectGraph, realm: str) -> None:
+        self._core, self._realm = core, realm
+        self._parents = {
+            resolve_asset_id(core, asset): {resolve_asset_id(core, name) for name in names if name != asset}
+            for asset, names in graph.parents.items()
+        }
+        self._untraced = {resolve_asset_id(core, name) for name in graph.untraced}
+        self._changed = {resolve_asset_id(core, name) for name in graph.changed}
+        self._passed_on: dict[str, _Origin] = {}
+
+    def plan_adoption(self, candidate: AdoptionCandidate) -> AdoptionPlan:
+        """Decide what to do with one partition's stored data.
+
+        Raises:
+            `RequestRefusedError`: `governance_missing`, or `form_invalid` if the graph has a cycle.
+        """
+        core = self._core
+        asset, known = (
+            resolve_asset_id(core, candidate.asset),
+            KnownWrites.from_evidence(core, candidate.writes),
+        )
+        remember_lost_writes(core, known, self._realm)
+        replaced = ReplacedVersion.find(core, asset, candidate.partition, self._realm)
+        has_same_rows = False
+        if replaced is None:
+            is_lost = (asset, candidate.partition) in known.lost_writes
+            reason = f"A restore lost the record of its latest write. {_REBUILD}" if is_lost else ""
+        else:
+            content = replaced.body.content
+            is_match = replaced.is_hashed and (content.digest.hex(), content.size) == (
+                candidate.digest,
+                candidate.size,
+            )
+            has_same_rows = is_match or candidate.is_compacted
+            gaps = find_record_gaps(*replaced.records[0], known, only_blocking=has_same_rows)
+            if not replaced.objections and _is_current(candidate, replaced, gaps, is_match=is_match):
+                return _CURRENT
+            reason = _explain_kept_objection(candidate, replaced, has_same_rows=has_same_rows)
+            if not reason and not has_same_rows:
+                reason = _explain_lost_protection(candidate, replaced, gaps)
+        if not reason and not has_same_rows:
+            reason = self._explain_unknown_origin(asset, replaced, is_external=candidate.is_external)
+        if reason:
+            return AdoptionPlan("rebuild", reason)
+        policies = (
+            policy for coalition in core.coalitions.list_active_cores() for policy in coalition.policies
+        )
+        return AdoptionPlan(
+            "adopt", has_filter_lists=any(find_filter_list_obligations(policy, asset) for policy in policies)
+        )
+
+    def _explain_unknown_origin(
+        self, asset: str, replaced: ReplacedVersion | None, *, is_external: bool
+    ) -> str:
+        """Explain why an adoption would lack an owner or a class that a governed run would inherit, or return `""`."""
+        self._trace_ancestors(asset)
+        origin = self._merge_parents(asset)
+        fix = "Have a governed step write it." if is_external else _REBUILD
+        if partners := origin.partners - (replaced.partner_owners if replaced else set[str]()):
+            return (
+                f"It is derived from data of {format_truncated_list(sorted(partners))}, and no record of this asset"
+                f" lists that owner. Only a governed run can record the ownership. {fix}"
+            )
+        classes = (
+            origin.classes
+            - self._list_policy_classes(asset)
+            - (replaced.data_classes if replaced else set[str]())
+        )
+        is_untraced = origin.is_untraced or asset in self._untraced
+        if (is_untraced or classes) and (export := self._open_exports.get(asset)):
+            problem = (
+                "It may contain renamed copies of classified columns"
+                if is_untraced
+                else f"It is derived from data of the class {min(classes)}, which an adoption can't inherit"
+            )
+            name = format_local_asset_name(self._core, export)
+            return f"{problem}, and the export {name} has no allowlist. {fix} Or give {name} a `keep` allowlist first."
+        return ""
+
+    def _trace_ancestors(self, asset: str) -> None:
+        """Work out what each upstream asset passes on, unless that is already known."""
+        graph, pending = dict[str, set[str]](), list(self._parents.get(asset, ()))
+        while pending:
+            if (name := pending.pop()) not in graph and name not in self._passed_on:
+                graph[name] = self._parents.get(name, set())
+                pending += graph[name]
+        try:
+            order = [name for name in TopologicalSorter(graph).static_order() if name in graph]
+        except CycleError as exc:
+            raise RequestRefusedError("form_invalid", "The asset graph has a cycle.", 422) from exc
+        for name in order:
+            self._passed_on[name] = self._compute_passed_on(name)
+
+    def _merge_parents(self, asset: str) -> _Origin:
+        origin = _Origin()
+        for parent in self._parents.get(asset, ()):
+            origin |= self._passed_on[parent]
+        return origin
+
+    def _compute_passed_on(self, asset: str) -> _Origin:
+        versions, inherited = list(self._iter_latest_versions(asset)), self._merge_parents(asset)
+        partners = {find_partner_writer(self._core, asset)}.union(*(each.partner_owners for each in versions))
+        classes = self._list_policy_classes(asset).union(*(each.data_classes for each in versions))
+        is_observed = bool(versions) and asset not in self._changed and all(map(_is_observed, versions))
+        return _Origin(
+            inherited.partners | (partners - {""}),
+            inherited.classes | (classes - _STANDARD_CLASSES),
+            not is_observed and (inherited.is_untraced or asset in self._untraced),
+        )
+
+    def _iter_latest_versions(self, asset: str) -> Iterator[ReplacedVersion]:
+        heads = (
+            head
+            for core in self._core.coalitions
+            for head in list_effective_heads(core, asset, None, self._realm)
+        )
+        for partition in {head.partition for head in heads}:
+            if version := ReplacedVersion.find(self._core, asset, partition, self._realm):
+                yield version
+
+    def _list_policy_classes(self, asset: str) -> set[str]:
+        cores = self._core.coalitions.list_active_cores()
+        return {
+            rule.data_class for core in cores for rule in require_governance(core).list_asset_rules(asset)
+        }
+
+    @cached_property
+    def _open_exports(self) -> dict[str, str]:
+        """For each asset whose columns can reach an export without passing an allowlist, one such export."""
+        cores, kinds = self._core.coalitions.list_active_cores(), defaultdict[str, set[str]](set)
+        for asset in set(self._parents).union(*self._parents.values()):
+            kinds[asset].update(
+                filter(None, (get_export_kind(require_governance(core), asset) for core in cores))
+            )
+        closed = {asset for asset, found in kinds.items() if found - {"open", "any"}}
+        pending = [(asset, asset) for asset in sorted(kinds) if kinds[asset]]
+        exports: dict[str, str] = {}
+        while pending:
+            asset, export = pending.pop()
+            if asset not in exports and asset not in closed:
+                exports[asset] = export
+                pending += ((parent, export) for parent in self._parents.get(asset, ()))
+        return exports
+
+
+def _is_observed(version: ReplacedVersion) -> bool:
+    """Check whether a governed step wrote a version, so that its record has the classes of all copied columns."""
+    core, record = version.records[0]
+    return not is_adopted(core, record.body) and not find_record_gaps(core, record, only_blocking=True)
+
+
+def _is_current(
+    candidate: AdoptionCandidate, replaced: ReplacedVersion, gaps: list[RecordGap], *, is_match: bool
+) -> bool:
+    """Check whether a valid record already describes the data as well as a new one could."""
+    if replaced.list_unrecorded_coalitions() or (candidate.has_subject and replaced.body.subjects is None):
+        return False
+    if is_match:
+        # A hash makes up for a gap, except in a filter list. An adopted version loses nothing by a new record.
+        core, record = replaced.records[0]
+        is_overwritten = any(gap.kind != "view_source" for gap in gaps)
+        return not is_overwritten or not (candidate.has_subject or is_adopted(core, record.body))
+    if replaced.is_hashed or candidate.digest:
+        return False
+    return not any(gap.is_blocking or candidate.is_external for gap in gaps)
+
+
+def _explain_kept_objection(
+    candidate: AdoptionCandidate, replaced: ReplacedVersion, *, has_same_rows: bool
+) -> str:
+    """Explain why a failed check or an invalidation of the replaced version prevents adoption, or return `""`."""
+    if not replaced.objections:
+        return ""
+    is_failed_check = all(cause.code == "observation_failed" for cause in replaced.objections)
+    problem = f"Its latest version can't be used: {format_clause(replaced.objections[0].describe())}."
+    if not replaced.is_own_source:
+        return f"{problem} An adoption could not inherit that version's owners and classes. {_REBUILD}"
+    is_comparable = replaced.is_hashed and bool(candidate.digest)
+    may_be_unchanged = has_same_rows or not (is_comparable or (candidate.is_external and not is_failed_check))
+    if not may_be_unchanged or not replaced.is_content_reported():
+        return ""
+    state = (
+        "The data hasn't changed since."
+        if has_same_rows
+        else "No content hash shows that the data has changed."
+    )
+    fix = "Correct the data, and then adopt it." if candidate.is_external and is_comparable else _REBUILD
+    if is_failed_check:
+        fix = f"{fix if is_comparable else ''} A passing run of the check clears the failure.".lstrip()
+    return f"{problem} {state} {fix}"
+
+
+def _explain_lost_protection(
+    candidate: AdoptionCandidate, replaced: ReplacedVersion, gaps: list[RecordGap]
+) -> str:
+    """Explain why data that differs from its record, or may differ, can't replace that record, or return `""`."""
+    if replaced.is_hashed and not candidate.digest:
+        fix = (
+            "Make the data readable, and try again."
+            if candidate.is_external
+            else ("If it has changed, materialize it again.")
+        )
+        return f"Its record has a content hash, but Comity can't hash the stored data to compare. {fix}"
+    if candidate.is_external and not replaced.is_derived:
+        return ""
+    core, record = replaced.records[0]
+    is_view = bool(candidate.writes.view_sources)
+    is_written = not is_adopted(core, find_original_version(core, record).body)
+    for gap in gaps:
+        if gap.kind in ("lost_write", "view_source"):
+            return f"{gap.message} {gap.advice}"
+        is_suspect = gap.kind == "audit_mode" or (gap.kind == "restore" and replaced.is_hashed)
+        if is_suspect and (replaced.is_derived or (is_written and not candidate.is_readable) or is_view):
+            return f"{gap.message} It may contain data that its record doesn't account for. {_REBUILD}"
+    if is_view and replaced.is_hashed:
+        return f"It is a view, and its rows no longer match its record. {_REBUILD}"
+    return ""

@@ -1,0 +1,103 @@
+"""Checks data that Comity didn't write against a permit, for `comity adopt` and `comity inspect`.
+
+Nobody applied the permit to this data, so the rows themselves have to prove it (the row origin `older`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.protocol.decision_inputs.setting_names import get_setting_name
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PSEUDONYM, REPLACEMENTS
+from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_output_constraints
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+
+
+def require_no_pseudonyms(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if the permit pseudonymizes a column, because no value shows which key produced it."""
+    for obligation in resolve_column_obligations(names, permitted):
+        if obligation.code == PSEUDONYM:
+            problem = (
+                f"The rows can't prove that column {obligation.column!r} contains this node's pseudonyms."
+            )
+            raise build_unwritable_error(NOT_ENFORCEABLE, problem)
+
+
+def require_restrictions_kept(restrictions: Iterable[CodedReason], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if a record lists a mask or filter that checking the permit wouldn't prove.
+
+    A new record inherits these `restrictions` from the replaced one, so it would state them without evidence.
+    """
+    for restriction in restrictions:
+        if not any(
+            obligation.code == restriction.code
+            and restriction.parameters.items() <= obligation.parameters.items()
+            for obligation in permitted.obligations
+        ):
+            problem = (
+                f"Its record states that `{get_setting_name(restriction.code)}` was applied upstream or under an"
+                " earlier policy, which the changed rows can't prove."
+            )
+            raise build_unwritable_error(NOT_ENFORCEABLE, problem)
+
+
+def require_permitted_index(value: Any, permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if a pandas table has data in an unnamed index or in its labels, as a step would."""
+    from comity.steps.enforcement.frame_labels import require_permitted_labels
+    from comity.steps.tables.arrow import convert_to_arrow, pd
+    from comity.steps.tables.frame_layout import read_layout
+
+    if not isinstance(value, pd.DataFrame) or not has_output_constraints(permitted):
+        return
+    frame: Any = value
+    if not isinstance(frame.index, pd.RangeIndex) or frame.columns.nlevels > 1 or frame.columns.name:
+        table = convert_to_arrow(frame)
+        require_permitted_labels(table, read_layout(table.schema), permitted)
+
+
+def check_provable_obligations(
+    check: Callable[[PermittedOutput], object], permitted: PermittedOutput
+) -> list[str]:
+    """Check data against everything in a permit that its rows can prove, and list the obligations that they can't.
+
+    An inspection has no filter lists and no pseudonym keys, so it checks only the format of pseudonyms.
+
+    Raises:
+        `UnwritableError`: as raised by `check` for a violation, or because it can't check the data at all.
+    """
+    skipped = [obligation for obligation in permitted.obligations if obligation.code in LIST_FILTERS]
+    provable = [obligation for obligation in permitted.obligations if obligation not in skipped]
+    if not _can_prove(check, replace(permitted, obligations=provable)):
+        masks = [obligation for obligation in provable if obligation.code in REPLACEMENTS]
+        check(replace(permitted, obligations=masks))
+        skipped += [
+            obligation
+            for obligation in provable
+            if obligation not in masks
+            and not _can_prove(check, replace(permitted, obligations=[*masks, obligation]))
+        ]
+    return describe_unchecked_obligations(skipped)
+
+
+def describe_unchecked_obligations(obligations: Iterable[CodedReason]) -> list[str]:
+    descriptions = (
+        f"the list filter {obligation.parameters.get('list')}"
+        if obligation.code in LIST_FILTERS
+        else f"`{get_setting_name(obligation.code)}` on a withheld or masked column"
+        for obligation in obligations
+    )
+    return list(dict.fromkeys(descriptions))
+
+
+def _can_prove(check: Callable[[PermittedOutput], object], permitted: PermittedOutput) -> bool:
+    try:
+        check(permitted)
+    except UnwritableError as exc:
+        if exc.cause.code != NOT_ENFORCEABLE:
+            raise
+        return False
+    return True
