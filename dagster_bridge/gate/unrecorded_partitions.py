@@ -37,8 +37,8 @@ def name_unrecorded_partitions(step: StepLifecycle | None) -> Generator[None]:
             )
         name = unescape_asset_names(asset)
         text = (
-            f"Step {step.name} reads partitions of {name} that have no record: {format_truncated_list(sorted(missing))}."
-            " They were written before Comity, or without it. Materialize them again, or adopt their existing data"
-            f" with: comity adopt {quote_asset_for_shell(name)}"
+            f"Step {step.name} reads partitions of {name} that have no record:"
+            f" {format_truncated_list(sorted(missing))}. They were written before Comity, or without it."
+            f" Materialize them again, or adopt their existing data with: comity adopt {quote_asset_for_shell(name)}"
         )
         raise ReadRefused(text, exc.causes, exc.answer, details=exc.details) from exc

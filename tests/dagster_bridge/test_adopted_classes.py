@@ -50,11 +50,11 @@ class Project:
         self.harness, self.node, self.file = harness, harness.member(NORTH), folder / "adopted_classes.py"
         self.file.write_text(PROJECT.format(folder=str(folder / "data"), home=str(self.node.home)))
 
-    def create_coalition(self, **entries):
+    def create_coalition(self, export_entry="", **entries):
         assets = {
             "*/people": 'internal\ncolumn_classes = { personal = ["diagnosis", "*email"] }',
             **{f"*/{name}": f"internal\n{entry}" for name, entry in entries.items()},
-            "*/export": "outgoing",
+            "*/export": "outgoing" + export_entry,
             "*/**": "internal",
         }
         self.harness.create_coalition("home", [self.node], build_policy_toml(assets), RULE)
@@ -67,7 +67,10 @@ class Project:
         )
 
     def adopt(self, selection):
-        return self.node.comity("adopt", selection, "--file", self.file)
+        """Adopt without the open export in the project, as if it were in another code location."""
+        file = self.file.with_name("adopted_upstream.py")
+        file.write_text(self.file.read_text().replace(", export]", "]"))
+        return self.node.comity("adopt", selection, "--file", file)
 
     def export_columns(self):
         assert self.run("export").success
@@ -79,6 +82,7 @@ def project(tmp_path, monkeypatch):
     # Importing the definitions changes both of these, so have them restored.
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setitem(sys.modules, "adopted_classes", None)
+    monkeypatch.setitem(sys.modules, "adopted_upstream", None)
     with run_study_harness() as harness:
         yield Project(harness, tmp_path)
 
@@ -89,8 +93,24 @@ def test_adopted_columns_inherit_classes_by_name_and_lineage(project, selection)
     with ungoverned_tests():
         assert project.run().success
     report = project.adopt(selection)
-    assert "export" not in [entry["asset"] for entry in report["adopted"]]
     assert report["downstream_of_classified"] == (["cleaned", "renamed"] if selection == "*" else ["cleaned"])
+    assert project.export_columns() == ["id"]
+
+
+@pytest.mark.parametrize(
+    ("entry", "adopted"),
+    [("", ["people"]), ('\nkeep = ["id"]', ["cleaned", "people", "renamed"])],
+    ids=["open", "allowlist"],
+)
+def test_python_asset_with_unknown_classes_is_adopted_only_behind_an_allowlist(project, entry, adopted):
+    project.file.write_text(project.file.read_text().replace('"dagster/column_lineage": lineage', ""))
+    project.create_coalition(export_entry=entry)
+    with ungoverned_tests():
+        assert project.run().success
+    report = project.node.comity("adopt", "*", "--file", project.file)
+    assert [entry["asset"] for entry in report["adopted"]] == adopted
+    if not entry:
+        assert project.run("renamed", "cleaned").success
     assert project.export_columns() == ["id"]
 
 

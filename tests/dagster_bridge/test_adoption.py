@@ -190,7 +190,7 @@ async def test_adopted_data_enters_lineage_and_is_readable(
         assert shown["actuations"][0]["adopted"]
         left_out = {each["asset"]: each["why"] for each in report["left_out"]}
         assert list(left_out) == ["plain/all", "plain/never", "forbidden/x", "pooled", "released"]
-        assert "columns that the permit does not allow: 'inst'" in left_out["released"]
+        assert "column 'inst', which the permit does not allow" in left_out["released"]
         # Each asset has its own reason, also if nothing of a statement is permitted.
         only = wish | {"select": "key:forbidden/x or key:pooled", "wait_s": 1.0}
         for said_of in (left_out, {e["asset"]: e["why"] for e in (await adopted(only))["left_out"]}):

@@ -102,5 +102,6 @@ def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
             f" ({format_truncated_list(derived)})."
             " Adopted columns inherit classes by name and through dbt's SQL or Dagster's column lineage. A column"
             " that Python code or a macro renamed has no class, so an export without an allowlist in"
-            " another project would include it. Classify any such column in the policy, or materialize these assets again."
+            " another project would include it. Classify any such column in the policy, or"
+            " materialize these assets again."
         )

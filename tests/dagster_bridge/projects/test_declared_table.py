@@ -111,7 +111,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
     why = {each["asset"]: each["why"] for each in report["left_out"]}
     for asset, reason in {
         "listed/all": "'email'",
-        "own/pseudonyms": "cannot verify these obligations",
+        "own/pseudonyms": "can't prove that column 'id'",
         "own/groups": "min_group_rows",
         "own/absent": "Cannot find",
         "own/stays": "no rows",
