@@ -115,6 +115,7 @@ FILES: Final = (
     ),
     FileRetentionRule(r"observed\.json", "copied", "returns"),
     FileRetentionRule(r"let-end\.json", "copied", "returns"),
+    FileRetentionRule(r"list-baselines\.json", "copied", "returns", "a restore must not clear a warning"),
     FileRetentionRule(
         r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"
     ),

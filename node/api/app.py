@@ -62,6 +62,7 @@ _OPERATIONS: Final = (
     *key_routes.reader_routes.operations,
     *share_routes.reader_routes.operations,
     *subject_routes.reader_routes.operations,
+    *subject_routes.operator_routes.operations,
     *reader_routes.routes.operations,
     *governance_routes.trial_routes.operations,
     *code_routes.routes.operations,

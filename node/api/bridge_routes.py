@@ -103,6 +103,7 @@ from comity.node.intents.execution import (
 )
 from comity.node.intents.execution.input_evidence import require_reliable_inputs
 from comity.node.intents.execution.inspection_results import remember_failed_starts
+from comity.node.intents.execution.list_uses import track_new_version
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
@@ -303,6 +304,7 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )
+        response.warnings.extend(track_new_version(at.core, home, bytes.fromhex(response.actuation)))
         if not is_shared():
             return response
         versions = [bytes.fromhex(version.actuation) for version in (response, *response.also)]
@@ -457,4 +459,10 @@ async def get_obligation_keys_and_lists(at: NodeContextParam, body: PermitValues
     """Get the keys and lists that a permit's obligations require."""
     intent = parse_hex_id(body.intent, "intent")
     await at.authorize_request(intent)
-    return await at.call_and_respond(build_permit_values, at.core, at.dependencies.home, intent)
+    return await at.call_and_respond(
+        build_permit_values,
+        at.core,
+        at.dependencies.home,
+        intent,
+        stops_on_list_loss=at.dependencies.config.stop_on_opt_out_loss,
+    )

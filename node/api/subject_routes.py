@@ -1,7 +1,7 @@
-"""The API routes that store and list the data subject indexes that `comity why --subject` searches.
+"""The API routes that store and list the data subject indexes of versions, and report changes to opt-out lists.
 
-The node never sees a person's identifier: the pipeline integration hashes the identifiers, and the command does the
-search.
+The node never sees a person's identifier: the pipeline integration hashes the identifiers, and
+`comity why --subject` does the search.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from comity.node.api.context import (
     build_json_response,
     create_role_routes,
 )
+from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
@@ -25,6 +26,8 @@ from comity.node.client.subject_index_schemas import (
     IndexPartResponse,
 )
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.list_losses import list_unconfirmed_losses
+from comity.node.intents.execution import list_uses
 from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes
 from comity.node.views.indexed_versions import list_indexed_versions_page
@@ -32,6 +35,7 @@ from comity.protocol.bodies.execution import Start
 
 routes = create_role_routes("bridge")
 reader_routes = create_role_routes("reader")
+operator_routes = create_role_routes("operator")
 
 
 @routes.post("/subject-keys", IndexKeyResponse)
@@ -61,6 +65,18 @@ async def upload_subject_index_part(at: NodeContextParam, body: IndexPartRequest
 async def list_indexed_versions(at: CoalitionContextParam, asset: str = "", after: Unsigned = 0) -> Response:
     """List your organization's versions that have a data subject index."""
     return await at.call_and_respond(list_indexed_versions_page, at.core, asset, after)
+
+
+@reader_routes.get("/list-losses", list[ListLoss])
+async def list_opt_out_list_losses(at: NodeContextParam) -> Response:
+    """List the opt-out lists that have lost entries without an operator's confirmation."""
+    return await at.call_and_respond(list_unconfirmed_losses, at.core, at.dependencies.home)
+
+
+@operator_routes.post("/list-confirmations", ListLoss)
+async def confirm_opt_out_list_loss(at: NodeContextParam, body: ListConfirmationRequest) -> Response:
+    """Confirm that entries were removed from an opt-out list intentionally."""
+    return await at.call_and_respond(list_uses.confirm_list_loss, at.core, at.dependencies.home, body)
 
 
 def _find_intent_for_start(core: CoalitionCore, start: str) -> bytes:

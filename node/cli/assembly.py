@@ -31,6 +31,7 @@ COMMAND_FOLDERS: Final = {
 _EXTRA_MODULES: Final = {
     "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
     "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
+    "policy": ("policy_confirm_list",),
     "key": ("key_sharing", "key_sealing"),
 }
 """The modules that add more subcommands to a command group, in the order in which its help lists them."""

@@ -61,7 +61,7 @@ class PermitValues:
     omitted.
     """
     warnings: list[str] = field(default_factory=list[str])
-    """Warnings about inputs whose pseudonyms may not match in a join."""
+    """Warnings about inputs whose pseudonyms may not match in a join, and opt-out lists that have lost entries."""
 
     def for_output(self, asset: str) -> PermitValues:
         """Return a copy of a step's pseudonym keys and filter lists, for use with one of the step's outputs.

@@ -1,8 +1,8 @@
 """Client functions for data subject indexes, which list the people that an asset version contains decisions about.
 
 The functions upload an index to the node and list the versions that have an index. This module also has a function that
-fetches the keys and filter lists that are needed to apply a permit's obligations. All functions work with any node
-client.
+fetches the keys and filter lists that are needed to apply a permit's obligations, and functions that list and confirm
+the loss of entries from opt-out lists. All functions work with any node client.
 """
 # ruff: noqa: SLF001  # a subclass would lose the retry behavior of a step's client
 # pyright: reportPrivateUsage=false
@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
 from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
 from comity.node.client.subject_index_schemas import (
@@ -52,6 +53,16 @@ def upload_subject_index(
         part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + CHUNK_BYTES])
         client._post("/v1/subject-indexes", part, IndexPartResponse)
     return digest
+
+
+def fetch_list_losses(client: NodeClient) -> list[ListLoss]:
+    """Fetch the opt-out lists that have lost entries without an operator's confirmation."""
+    return _decode_response(client._request_bytes("GET", "/v1/list-losses", None), list[ListLoss])
+
+
+def confirm_list_loss(client: NodeClient, request: ListConfirmationRequest) -> ListLoss:
+    """Confirm that entries were removed from an opt-out list intentionally, and return the confirmed loss."""
+    return client._post("/v1/list-confirmations", request, ListLoss)
 
 
 def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:

@@ -52,6 +52,7 @@ CHECKS: Final = (
     "ends",
     "published",
     "exports",
+    "lists",
 )
 """The stable names of the checks, in the order in which their findings are shown."""
 

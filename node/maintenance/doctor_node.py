@@ -473,6 +473,14 @@ def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
         )
 
 
+def check_opt_out_lists(context: DoctorContext) -> Iterator[DoctorFinding]:
+    """Report that no opt-out list has lost entries. The node's health status reports the lists that have."""
+    if not context.is_responding:
+        yield build_skipped_finding("lists", _NODE_REQUIRED_MESSAGE)
+    elif all(problem["check"] != "lists" for problem in context.responses["status"].get("problems", ())):
+        yield build_ok_finding("lists", "No change to an opt-out list is waiting for confirmation.")
+
+
 def _format_asset_names(ids: Iterable[str]) -> str:
     return format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in ids])
 
@@ -487,4 +495,5 @@ CHECKS: Final = (
     check_expiring_items,
     check_assets_under_old_policy,
     check_exports,
+    check_opt_out_lists,
 )

@@ -359,6 +359,15 @@ class Config:
         "If false, the step only logs a warning. `comity init` sets this to true.",
         _ExampleValue(value=True),
     ] = False
+    stop_on_opt_out_loss: Annotated[
+        _Flag,
+        (
+            "Whether a step fails when its opt-out list has lost more than half of its entries, and at least"
+            " ten. The step keeps failing until the entries are back or you run `comity policy confirm-list`."
+        ),
+        "If false, the step only logs a warning.",
+        _ExampleValue(value=True),
+    ] = False
     wait_default_s: Annotated[
         _WaitSeconds,
         "This setting has no effect, because each step sets its own timeout.",

@@ -99,6 +99,8 @@ class NodeDirectory:
     """The patterns of the assets that are in audit mode."""
     expiry_dismissals = SubPath("let-end.json")
     """The IDs of the credentials and other items that the operator has chosen to let expire."""
+    list_baselines = SubPath("list-baselines.json")
+    """The versions of each opt-out list that exports used last, with which the node detects lost entries."""
     wildcard_copies = SubPath("given-away")
     """Contains a file for each asset that was copied to partners because it matched a wildcard in `publish`."""
     workers = SubPath("workers")

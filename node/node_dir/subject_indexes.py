@@ -1,16 +1,20 @@
-"""Stores indexes of the people (data subjects) in a version, searches them, and loads them as filter lists.
+"""Stores indexes of the people (data subjects) in a version, searches and compares them, and loads filter lists.
 
 Each file is named by its digest and never changes. `comity.node.data_subjects.subject_index` defines the format.
 """
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import hashlib
 import mmap
 import os
-from collections.abc import Collection
-from typing import Literal
+import struct
+from collections.abc import Collection, Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Final, Literal
 
 from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES, FilterListValues
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
@@ -30,6 +34,10 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translate_os_errors
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
+
+COMPARISONS_CACHED: Final = 1_024
+"""How many counts and comparisons are cached. Every health check needs them, and index files never change."""
+_ENTRY: Final = struct.Struct(f"{LIST_HASH_BYTES}s{HASH_BYTES - LIST_HASH_BYTES}s")
 
 
 def compute_index_salt(start: str, partition: str) -> str:
@@ -146,6 +154,53 @@ def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
     with contextlib.suppress(OSError), home.get_subject_index_path(digest).open("rb") as file:
         return parse_index_header(file.read(HEADER_BYTES_MAX))
     return None
+
+
+def count_index_entries(home: NodeDirectory, digest: bytes) -> int | None:
+    """Return the number of people in an index, or `None` if the index cannot be read."""
+    with contextlib.suppress(OSError, ValueError):
+        return _count_entries(home.get_subject_index_path(digest))
+    return None
+
+
+def compare_indexes(home: NodeDirectory, old: bytes, new: bytes) -> tuple[int, bytes] | None:
+    """Return how many people two indexes have in common, and a digest of the entries that only `old` has.
+
+    The result is `None` if either index cannot be read, or if they were built with different keys.
+    """
+    old_header, new_header = read_index_header(home, old), read_index_header(home, new)
+    if old_header is not None and new_header is not None and old_header.check == new_header.check:
+        with contextlib.suppress(OSError, ValueError):
+            return _compare_entries(home.get_subject_index_path(old), home.get_subject_index_path(new))
+    return None
+
+
+@lru_cache(maxsize=COMPARISONS_CACHED)
+def _count_entries(path: Path) -> int:
+    return sum(map(len, _iter_entry_groups(path)))
+
+
+@lru_cache(maxsize=COMPARISONS_CACHED)
+def _compare_entries(old: Path, new: Path) -> tuple[int, bytes]:
+    kept, missing = 0, hashlib.sha256()
+    for old_hashes, new_hashes in zip(_iter_entry_groups(old), _iter_entry_groups(new), strict=True):
+        remaining = set(new_hashes)
+        lost = [entry for entry in old_hashes if entry not in remaining]
+        kept += len(old_hashes) - len(lost)
+        missing.update(b"".join(lost))
+    return kept, missing.digest()
+
+
+def _iter_entry_groups(path: Path) -> Iterator[list[bytes]]:
+    """Yield an index's hashes in 256 groups by their first byte, to limit memory use. Other spellings are omitted."""
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index:
+        start = index.find(b"\n") + 1
+        offsets = range(start, len(index) - HASH_BYTES + 1, HASH_BYTES)
+        for first_byte in range(256):
+            end = offsets.start + HASH_BYTES * bisect.bisect_right(offsets, first_byte, key=index.__getitem__)
+            entries = _ENTRY.iter_unpack(index[start:end])
+            yield [entry for entry, suffix in entries if suffix != NORMALIZED_ENTRY_SUFFIX]
+            start = end
 
 
 def load_filter_list_values(

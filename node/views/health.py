@@ -29,9 +29,12 @@ from comity.node.coalition.expiry_messages import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.list_losses import list_unconfirmed_losses
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
+from comity.protocol.errors import ConfigError
 from comity.protocol.limits import VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -51,6 +54,7 @@ CHECKS: Final = (
     "clock",
     "restore",
     "disk",
+    "lists",
 )
 _STATUS_COMMAND: Final = "comity node status"
 
@@ -70,6 +74,7 @@ def build_status_with_health(
             *_iter_partner_certificate_problems(core),
             *_iter_status_problems(status),
             *_iter_host_problems(core),
+            *_list_opt_out_list_problems(core),
         ]
         if is_present
         else []
@@ -162,6 +167,22 @@ def _iter_status_problems(status: NodeStatus) -> Iterator[HealthProblem]:
             unavailable["name"],
             is_error=True,
         )
+
+
+def _list_opt_out_list_problems(core: CoalitionCore) -> list[HealthProblem]:
+    try:
+        losses = [] if core.home is None else list_unconfirmed_losses(core, NodeDirectory(core.home))
+    except ConfigError as exc:
+        return [_build_problem("lists", str(exc), is_error=True)]
+    return [
+        _build_problem(
+            "lists",
+            f"{loss.message} If the change is intended, confirm it.",
+            loss.command,
+            format_local_asset_name(core, loss.asset),
+        )
+        for loss in losses
+    ]
 
 
 def _iter_host_problems(core: CoalitionCore) -> Iterator[HealthProblem]:

@@ -23,6 +23,7 @@ from comity.node.intents.drafting.filter_lists import (
     find_filter_list_version,
     require_withdrawal_period_support,
 )
+from comity.node.intents.execution.list_uses import check_opt_out_list
 from comity.node.intents.execution.masked_inputs import InputMaskingAnalyzer, get_key_environment
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir import data_keys, subject_indexes
@@ -38,12 +39,16 @@ from comity.protocol.decision_inputs.value_obligations import (
     get_grace_period_days,
 )
 from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
-def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
+def build_permit_values(
+    core: CoalitionCore, home: NodeDirectory, intent: bytes, *, stops_on_list_loss: bool = False
+) -> PermitValues:
     """Return the pseudonym keys and filter lists that a step needs, and the masking that its inputs already have.
 
     Keys and lists are returned only while the step's permits are valid. As an exception, work that has already started
@@ -55,8 +60,9 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
 
     Raises:
         `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, or any refusal from
-            `authorize_access` or `InputMaskingAnalyzer.find_upstream_masking`. The code is `crossing_not_possible` if a
-            coalition's protocol version is too old to enforce a list's grace period for consent withdrawals.
+            `authorize_access`, `check_opt_out_list`, or `InputMaskingAnalyzer.find_upstream_masking`. The code is
+            `crossing_not_possible` if a coalition's protocol version is too old to enforce a list's grace period for
+            consent withdrawals.
     """
     core = core.coalitions.find_core_with_record(intent, core)
     response, intent_record = (
@@ -105,14 +111,33 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
         if get_key_id(kind) or not _has_pseudonyms_already(values, response, kind):
             values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
     for name in sorted(lists):
-        is_exclusion_list = any(
-            (obligation.code, obligation.parameters.get("list")) == (WITHOUT_LISTED, name)
-            for obligation in obligations
-        )
+        exports = _list_outputs_with_opt_out_list(response, name)
         values.lists[name] = _load_filter_list_values(
-            grant, home, step, intent, name, in_any_spelling=is_exclusion_list
+            grant, home, step, intent, name, in_any_spelling=bool(exports)
         )
+        if exports and (version := find_filter_list_version(core, intent, name)):
+            extracts = _select_production_extracts(intent_record, exports)
+            values.warnings.extend(
+                check_opt_out_list(core, home, version[1], extracts, stops_on_loss=stops_on_list_loss)
+            )
     return values
+
+
+def _select_production_extracts(intent: VerifiedRecord[Intent], assets: set[str]) -> set[str]:
+    """Return the outputs among `assets` that are extracts for agents' or pooled queries, or nothing in a preview."""
+    if intent.header.realm != PRODUCTION:
+        return set()
+    offered = {group.asset for group in intent.body.classes if group.media_type == OFFER_EXTRACT_MEDIA_TYPE}
+    return {asset for asset in assets if asset in offered or get_extract_source(asset)}
+
+
+def _list_outputs_with_opt_out_list(response: StepResponse, name: str) -> set[str]:
+    return {
+        output.asset
+        for output in response.outputs
+        for obligation in output.obligations
+        if (obligation.code, obligation.parameters.get("list")) == (WITHOUT_LISTED, name)
+    }
 
 
 def _get_authorized_pseudonym_key(

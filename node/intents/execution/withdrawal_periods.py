@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from itertools import product
@@ -43,6 +44,7 @@ from comity.node.derived_state.versions import (
 from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
 from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 from comity.node.node_dir import subject_indexes
+from comity.node.node_dir.list_baselines import ListHistory, read_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.rows import RecordRow, iter_pages
 from comity.protocol.bodies.contradictions import VersionSlot
@@ -148,7 +150,8 @@ def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, parti
     """Return the salts that a step may use to hash the person IDs in a new version.
 
     There is always one salt that is unique to the version. If the asset is a filter list, the salt of its previous
-    version comes first in the result. Reusing that salt lets the node compare the hashed IDs of the two versions.
+    version comes first in the result. Reusing that salt lets the node compare the hashed IDs of the two versions. If
+    the previous version has no index, as after a restore, the salt of the version that an export used last comes first.
     """
     start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
     start_record = (
@@ -163,7 +166,11 @@ def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, parti
     )
     indexes = (version.body.subjects for version in (previous.records.values() if previous else ()))
     headings = (subject_indexes.read_index_header(home, index) for index in indexes if index is not None)
-    return [*(heading.salt for heading in headings if heading is not None), *salts]
+    reusable = [heading.salt for heading in headings if heading is not None]
+    with suppress(ConfigError):
+        history = read_list_histories(home).get(start_record.body.asset, ListHistory())
+        reusable += [baseline.salt for baseline in history.baselines[-1:]]
+    return [*reusable, *salts]
 
 
 def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:

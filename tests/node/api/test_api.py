@@ -174,6 +174,7 @@ READER = [
         "/v1/members/x/votes",
         "/v1/agents/x",
         "/v1/indexed-versions",
+        "/v1/list-losses",
     )
 ]
 READER += [
@@ -193,6 +194,7 @@ OPERATOR = [
     for name in (
         "records",
         "shares",
+        "list-confirmations",
         "looks",
         "verifications",
         "verifications/withdrawals",
@@ -232,6 +234,7 @@ FORMS = {
     ),
     "/v1/records": {"record": ""},
     "/v1/looks": {"record": ""},
+    "/v1/list-confirmations": {"asset": "people", "change": "0"},
     "/v1/checks": CheckRequest("patients", CODE_DIGEST, "rows_there", passed=True),
     "/v1/verifications": VerificationRequest("patients", "failed"),
     "/v1/verifications/withdrawals": WithdrawalRequest(CODE_DIGEST),

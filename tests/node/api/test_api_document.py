@@ -63,6 +63,7 @@ NEVER_SOUND = {
         "agent-calls",
         "subject-indexes",
         "subject-keys",
+        "list-confirmations",
         "values",
         "challenges",
         "evidence",

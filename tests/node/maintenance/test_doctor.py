@@ -86,6 +86,7 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
         "epoch",
         "peer",
         "quorum",
+        "lists",
         "log",
         "credentials",
         "owner_policy",

@@ -1,0 +1,66 @@
+"""The `comity policy confirm-list` command, which shows or confirms the loss of entries from an opt-out list."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import CommonOptions, declare_argument
+from comity.node.cli.terminal.output import show_lines
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
+
+app = create_command_group()
+
+
+@register_command(
+    app, "confirm-list", "comity policy confirm-list", "comity policy confirm-list withdrawals 5d41402a"
+)
+def confirm_list(
+    at: CommonOptions,
+    name: Annotated[str, declare_argument("LIST", "The opt-out list. Defaults to all lists.")] = "",
+    change: Annotated[
+        str, declare_argument("CHANGE", "The ID of the change to confirm, as printed in the warning.")
+    ] = "",
+) -> None:
+    """Confirm that entries were removed from an opt-out list intentionally.
+
+    If a list that is used with `without_listed` has lost more than half of its entries, and at least ten,
+    since an export last used it, Comity warns until you confirm the change or the entries are back. If
+    `stop_on_opt_out_loss` is set in node.toml, the steps that use the list fail instead.
+
+    Without CHANGE, the command confirms nothing. It shows the changes that need confirmation, and exits with
+    status 1 if there are any. It also exits with status 1 if CHANGE is not the list's current change, for
+    example because the list has lost more entries since the warning was printed.
+    """
+    from comity.node.client.list_loss_schemas import ListConfirmationRequest
+    from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
+
+    signing = at.load_signing_context()
+    if change:
+        loss = confirm_list_loss(signing.create_operator_client(), ListConfirmationRequest(name, change))
+        show_lines(
+            {"confirmed": [asdict(loss)], "unconfirmed": []},
+            at.as_json,
+            f"Confirmed the change to {name}. Later versions will be compared with version {loss.generation}.",
+        )
+        return
+    losses = fetch_list_losses(signing.create_reader_client())
+    if name:
+        asset = qualify_asset_pattern(name, member=signing.read_config().member)
+        losses = [loss for loss in losses if loss.asset == asset]
+    lines = [
+        line
+        for loss in losses
+        for line in (f"{loss.message} If the change is intended, run:", f"  {loss.command}")
+    ]
+    show_lines(
+        {"confirmed": [], "unconfirmed": [asdict(loss) for loss in losses]},
+        at.as_json,
+        *lines or [f"No change to {name or 'an opt-out list'} is waiting for confirmation."],
+    )
+    if losses:
+        raise typer.Exit(NEGATIVE)

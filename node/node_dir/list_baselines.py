@@ -1,0 +1,70 @@
+"""Stores the baselines of opt-out lists: the earlier versions that the node uses to detect lost entries.
+
+The baselines are in a file, and not in a coalition's store, because one list can filter exports in several coalitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.private_files import read_file, write_file
+from comity.protocol.errors import ConfigError
+
+FILE_BYTES_MAX: Final = 16 * 1_048_576
+"""The size of the largest file that a backup copies. It is enough for about 200,000 exports."""
+
+
+class ListBaseline(msgspec.Struct, frozen=True):
+    """A version of an opt-out list that an export has used, or that an operator has confirmed.
+
+    Attributes:
+        index: The digest of the version's data subject index.
+        salt: The salt of that index. Only indexes with the same salt can be compared.
+        entries: The number of people on the list, which is needed even if the index is deleted.
+        exports: The assets that used this version last. It is empty if the version is retained only because the list
+            has lost its entries.
+    """
+
+    generation: int
+    index: bytes
+    salt: str
+    entries: int
+    exports: tuple[str, ...] = ()
+
+
+class ListHistory(msgspec.Struct, frozen=True):
+    """An opt-out list's baselines, oldest first, and the generation that an operator confirmed last."""
+
+    baselines: tuple[ListBaseline, ...] = ()
+    confirmed: int = 0
+
+
+def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:
+    """Return the history of each opt-out list, keyed by asset ID.
+
+    Raises:
+        `ConfigError`: if the file is unreadable or corrupted.
+    """
+    path = home.list_baselines
+    if not path.exists():
+        return {}
+    try:
+        return msgspec.json.decode(read_file(path, FILE_BYTES_MAX)[0], type=dict[str, ListHistory])
+    except (msgspec.DecodeError, UnicodeDecodeError) as exc:
+        raise ConfigError(
+            f"{path} is corrupted, so Comity can't detect whether an opt-out list has lost entries. Check"
+            " that your opt-out lists are complete, and then delete the file."
+        ) from exc
+
+
+def write_list_histories(home: NodeDirectory, histories: Mapping[str, ListHistory]) -> None:
+    """Replace the histories of all opt-out lists atomically.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
+    write_file(home.list_baselines, msgspec.json.encode(histories))

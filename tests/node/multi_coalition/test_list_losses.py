@@ -1,0 +1,306 @@
+"""Tests that an opt-out list that loses most of its entries causes warnings, or stops steps, until it is confirmed."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from contextlib import closing
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from agents import create_agent, create_query_member, update_node_config
+from comity.node.client import NodeClient, OutputSpec, RoleForbiddenError
+from comity.node.client.list_loss_schemas import ListConfirmationRequest
+from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.steps.lifecycle.errors import StepError
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.storage.declared_columns import DeclaredColumns
+from comity.steps.storage.files.store import Files
+from comity.steps.storage.interfaces import AssetPartition
+from command_line import run_comity
+from pooling_study import build_pooling_policy, build_visits_table, create_pooling_study, offer_table
+from study_coalitions import (
+    NORTH,
+    StudyHarness,
+    StudyMember,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    create_clinic_and_institute,
+    prune_decisions,
+    restore_node,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow_file
+
+POLICY = build_policy_toml({"*/**": "internal"})
+STOPPED = "list_loss_unconfirmed"
+
+
+def build_rule(asset: str = "released", code: str = "without_listed", more: str = "") -> str:
+    obligation = f"{code}(column=patient_id, list=people{more})"
+    return build_asset_rule(asset, f'@mode("restrict") @reason("consent") @obliges("{obligation}")')
+
+
+def create_clinic(here: StudyHarness, rules: str = "", policy: str = POLICY, **settings: Any) -> StudyMember:
+    clinic = create_query_member(here, NORTH, **settings)
+    here.create_coalition("home", [clinic], policy, rules or build_rule() + build_rule("second"))
+    return clinic
+
+
+class Step:
+    """A step that has its permit, and that collects the warnings about the list."""
+
+    def __init__(self, member: StudyMember, asset: str, **changes: Any) -> None:
+        self.member, self.asset, self.warnings = member, asset, []
+        request = member.build_step_request(
+            [OutputSpec(asset, columns=["patient_id"], reversible=True)], **changes
+        )
+        client = RetryingClient(member.bridge, 0.0, notify=self.warnings.append)
+        self.lifecycle = StepLifecycle(
+            client, request, client.submit_step(request), sealable_assets={f"{NORTH}/{asset}"}
+        )
+        self.store = Files(member.home / ("../previews" if changes else "data"), versions=0)
+
+    def start(self) -> Step:
+        self.lifecycle.start(self.lifecycle.response.outputs, has_read=False)
+        return self
+
+    def write(self, numbers: Iterable[int] = range(200), subject: str = "") -> bool:
+        """Write the people with the given numbers, and return whether the step warned about the list."""
+        ids = pa.array([f"zq-east-{number}" for number in numbers], pa.string())
+        tables = {AssetPartition((self.asset,)): pa.table({"patient_id": ids})}
+        declared = DeclaredColumns(subject=subject)
+        with closing(StagedOutput(self.lifecycle, self.store, tables, lambda _: declared)) as output:
+            output.write()
+        assert "zq-" not in str(self.warnings)
+        return any("confirm-list" in warning for warning in self.warnings)
+
+
+def write_list(member: StudyMember, numbers: Iterable[int], **changes: Any) -> bool:
+    return Step(member, "people", **changes).start().write(numbers, "patient_id")
+
+
+def export(member: StudyMember, asset: str = "released", **changes: Any) -> bool:
+    return Step(member, asset, **changes).start().write()
+
+
+def list_losses(member: StudyMember) -> list[tuple[int, int]]:
+    return [(loss.lost, loss.earlier_entries) for loss in fetch_list_losses(member.reader())]
+
+
+def list_problems(member: StudyMember, coalition: str = "") -> list[Any]:
+    return [each for each in member.reader(coalition).get_status()["problems"] if each["check"] == "lists"]
+
+
+def confirm(member: StudyMember, command: str = "", status: int = 0) -> Any:
+    """Run the printed command as it is."""
+    command = command or fetch_list_losses(member.reader())[0].command
+    return run_comity(*shlex.split(command)[1:], "--json", status=status).json
+
+
+@pytest.mark.quick
+def test_warning_survives_reruns_until_the_loss_is_confirmed(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    assert not write_list(clinic, range(20))
+    assert not export(clinic)
+    for _ in range(2):
+        assert write_list(clinic, ())
+        assert export(clinic)
+    assert export(clinic, "second")
+    (problem,) = list_problems(clinic)
+    (shown,) = clinic.comity("policy", "confirm-list", "people", status=1)["unconfirmed"]
+    assert (shown["lost"], shown["command"]) == (20, problem["command"])
+    for client in (clinic.bridge, NodeClient.from_directory(clinic.home, "reader")):
+        with pytest.raises(RoleForbiddenError):
+            confirm_list_loss(client, ListConfirmationRequest("people", shown["change"]))
+
+    assert confirm(clinic, problem["command"])["confirmed"] == [shown]
+    assert not any((write_list(clinic, ()), export(clinic), list_problems(clinic)))
+    assert clinic.comity("policy", "confirm-list")["unconfirmed"] == []
+    assert confirm(clinic, problem["command"], status=1)["error"]["code"] == "not_found"
+
+
+def test_threshold_counts_the_entries_that_are_missing(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    for before, after, expected in (
+        (range(9), (), []),
+        (range(20), range(10), []),
+        (range(17), range(8), []),
+        (range(10), (), [(10, 10)]),
+        (range(21), range(10), [(11, 21)]),
+        (range(30), range(100, 200), [(30, 30)]),
+    ):
+        if write_list(clinic, before):
+            confirm(clinic)
+        export(clinic)
+        assert write_list(clinic, after) == bool(expected)
+        assert list_losses(clinic) == expected
+
+
+def test_each_export_has_its_own_baseline(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    write_list(clinic, range(100))
+    export(clinic)
+    assert not write_list(clinic, range(80))
+    assert not write_list(clinic, range(60))
+    assert not export(clinic, "second")
+    # A run that fails before it writes has not used the list.
+    Step(clinic, "released").start()
+    assert write_list(clinic, range(40))
+    assert list_losses(clinic) == [(60, 100)]
+
+    # People who were added during the warning are protected too.
+    write_list(clinic, range(200, 400))
+    export(clinic)
+    write_list(clinic, range(100))
+    assert list_losses(clinic) == [(200, 200)]
+    assert not write_list(clinic, range(400))
+    assert not any((export(clinic), list_problems(clinic)))
+
+
+def test_confirmation_covers_only_the_loss_that_was_shown(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    write_list(clinic, range(100))
+    export(clinic)
+    running = Step(clinic, "second").start()
+    write_list(clinic, range(40))
+    (seen,) = fetch_list_losses(clinic.reader())
+    write_list(clinic, range(39))
+    assert confirm(clinic, seen.command, status=1)["error"]["code"] == STOPPED
+    write_list(clinic, [*range(40), 500])
+    confirm(clinic, seen.command)
+    running.write()
+    assert list_losses(clinic) == []
+    assert write_list(clinic, ())
+    assert confirm(clinic, seen.command, status=1)["error"]["code"] == STOPPED
+
+
+def test_setting_stops_exports_and_agents_before_they_write(here: StudyHarness) -> None:
+    rules = build_rule(more=", within_days=30") + build_rule("_extracts/*/patients")
+    clinic = create_clinic(here, rules, stop_on_opt_out_loss=True)
+    agent, sql = create_agent(clinic), "SELECT count(*) FROM patients"
+    write_list(clinic, range(20))
+    export(clinic, "patients")
+    assert agent.query_rows(sql) == [(180,)]
+    assert write_list(clinic, ())
+    assert STOPPED in str(result := agent.call_tool("query", sql=sql))
+    assert (result["rows"], str(clinic.home) in str(result)) == ([], False)
+    with pytest.raises(StepError) as caught:
+        export(clinic)
+    assert (caught.value.codes, list((clinic.home / "data").glob("released*"))) == ([STOPPED], [])
+    assert list_problems(clinic)[0]["command"] in str(caught.value)
+    confirm(clinic)
+    assert not export(clinic)
+    assert agent.query_rows(sql) == [(200,)]
+
+
+def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(here: StudyHarness) -> None:
+    clinic = create_clinic(here, stop_on_opt_out_loss=True)
+    write_list(clinic, range(20))
+    export(clinic)
+    write_list(clinic, ())
+    waiting = Step(clinic, "released")
+    write_list(clinic, range(20))
+    with pytest.raises(StepError) as caught:
+        waiting.start()
+    assert caught.value.codes == [STOPPED]
+    assert not export(clinic)
+
+
+def test_warning_survives_restart_pruning_restore_and_a_deleted_index(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here, build_rule())
+    write_list(north, range(20))
+    (index,) = (north.home / "subjects").iterdir()
+    export(north)
+    write_list(north, range(5))
+    export(north)
+    north.step("unused")
+    prune_decisions(here, north)
+    assert list_losses(north) == [(15, 20)]
+    restore_node(here, north, back_up_node(north))
+    north.comity("node", "restore", "--confirm")
+    assert write_list(north, range(5))
+    assert list_problems(north, "home") == list_problems(north, "study") != []
+    findings = run_comity("node", "doctor", "--home", north.home, "--json", status=None).json["checks"]
+    assert {each["verdict"] for each in findings if each["check"] == "lists"} == {"warning"}
+
+    index.unlink()
+    assert [loss.is_compared for loss in fetch_list_losses(north.reader())] == [False]
+    confirm(north)
+    assert list_problems(north, "study") == []
+
+
+def test_baseline_is_read_from_records_after_an_upgrade(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here, build_rule())
+    write_list(north, range(30))
+    export(north)
+    write_list(north, range(20))
+    file = NodeDirectory(north.home).list_baselines
+    file.write_text("{")
+    assert [problem["verdict"] for problem in list_problems(north, "home")] == ["wrong"]
+    with pytest.raises(StepError) as caught:
+        export(north)
+    assert caught.value.codes == ["list_unusable"]
+    file.unlink()
+    assert write_list(north, range(12))
+    assert list_losses(north) == [(18, 30)]
+
+
+def test_previews_change_nothing_in_production(here: StudyHarness) -> None:
+    clinic, preview = create_clinic(here), {"credential": "preview/pr-1"}
+    clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
+    write_list(clinic, range(100))
+    export(clinic)
+    write_list(clinic, range(60))
+    assert not export(clinic, **preview)
+    assert write_list(clinic, range(40))
+    assert export(clinic, **preview)
+    write_list(clinic, range(100))
+    assert not any((write_list(clinic, (), **preview), export(clinic, **preview), export(clinic)))
+    assert list_losses(clinic) == []
+
+
+def test_warning_follows_policy_changes_audit_mode_and_rollbacks(here: StudyHarness) -> None:
+    clinic = create_clinic(here, build_rule(), 'sealed = ["internal"]\n' + POLICY)
+    back_up_node(clinic)
+    write_list(clinic, range(20))
+    export(clinic)
+    assert write_list(clinic, ())
+    clinic.comity("audit-mode", "start", "**")
+    assert list_losses(clinic) == [(20, 20)]
+    clinic.comity("audit-mode", "end", "**")
+    assert write_list(clinic, ())
+
+    here.change_policy("home", [clinic], POLICY, build_rule(code="only_listed"))
+    assert not any((write_list(clinic, ()), export(clinic), list_problems(clinic)))
+    here.change_policy("home", [clinic], POLICY, build_rule())
+    assert export(clinic)
+    assert not write_list(clinic, range(20))
+    clinic.comity("invalidate", "people")
+    wait_until_truthy(lambda: list_losses(clinic) == [(20, 20)])
+
+
+def test_pooled_query_counts_as_a_use_and_is_stopped(here: StudyHarness) -> None:
+    at_home = build_policy_toml(
+        {"*/visits": 'health\nwithout_listed = { patient_id = "people" }', "*/people": "internal"}
+    )
+    institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"), at_home)
+    update_node_config(north, stop_on_opt_out_loss=True)
+    here.restart(north)
+    here.wait_until_connected(north, "study")
+    write_list(north, range(20))
+    offer_table(north, institute, "visits", build_visits_table(east=60))
+    sql = "SELECT count(DISTINCT patient_id) AS patients FROM visits"
+    assert institute.comity("pool", sql, "--wait", 30)["rows"][0]["patients"] == 40
+    assert write_list(north, ())
+    told = institute.run_for_output("pool", sql, "--wait", 5, status=None)
+    assert (f"{NORTH} has declined" in told, "people" in told) == (True, False)
+    confirm(north)
+    assert institute.comity("pool", sql, "--wait", 30)["rows"][0]["patients"] == 60
