@@ -52,6 +52,7 @@ nav:
       - Local development: dev.md
       - Pull request previews: previews.md
       - Audit mode: audit-mode.md
+      - Inspect stored data: inspect.md
   - Work with partners:
       - Invite a partner: invite.md
       - Create a coalition with files: coalitions.md
