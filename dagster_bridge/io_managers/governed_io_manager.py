@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeVar, cast, overload
@@ -326,7 +327,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             values = _split_by_partition(context, name, obj, partitions)
             tables = {AssetPartition(tuple(asset), partition): value for partition, value in values.items()}
             if permitted_step is None:
-                self._build_store().write_ungoverned(tables, _find_preview(context.step_context) or IN_PLACE)
+                store, folder = self._build_store(), _find_preview(context.step_context) or IN_PLACE
+                store.write_ungoverned(tables, folder)
+                if folder == IN_PLACE:
+                    store.primary_storage.warn_about_leftover_data(
+                        next(iter(tables)), partial(context.log.warning, "Comity: %s")
+                    )
                 pickled.delete(context)
                 return
             output = StagedOutput(

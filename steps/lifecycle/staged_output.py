@@ -165,6 +165,8 @@ class StagedOutput(OutputWriter):
             versions.record_and_commit(
                 self._storage, self._staged, self.lifecycle.compute_elapsed_ms(), self._on_committed
             )
+        if self._folder == IN_PLACE:
+            self._storage.warn_about_leftover_data(self.slots[0], self.lifecycle.client.warn)
 
     def _on_committed(self, version: NewVersion) -> None:
         self.lifecycle.on_version_recorded(version)

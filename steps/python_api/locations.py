@@ -79,10 +79,11 @@ class StoreLocation(AssetLocation):
         return next((version for version in self._output.versions if version.problem is not None), None)
 
     def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        del lifecycle
         if self._output is None:
-            with self._store.primary_storage.open_batch() as storage:
-                storage.write_ungoverned(self.asset.slot, self._ungoverned)
+            storage = self._store.primary_storage
+            with storage.open_batch() as batch:
+                batch.write_ungoverned(self.asset.slot, self._ungoverned)
+            storage.warn_about_leftover_data(self.asset.slot, lifecycle.client.warn)
             return None
         self._output.record()
         return self._output.versions[0]

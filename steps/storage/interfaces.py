@@ -14,8 +14,9 @@ process finishes the commit, using `iter_staged_versions` and `commit_recovered_
 from __future__ import annotations
 
 import hashlib
+import shlex
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -223,6 +224,34 @@ class WrittenFile(CsvSettings):
     path: Path | str
 
 
+@dataclass(frozen=True, slots=True)
+class LeftoverData:
+    """An asset's old partitions after it stops being partitioned, or its old table after it becomes partitioned.
+
+    Attributes:
+        store: the store's directory or database file.
+        location: a description of where the data is, for messages.
+    """
+
+    store: Path
+    location: str
+
+
+def require_superseded(
+    asset: str, old: Collection[int], current: Collection[int], *, partitioned: bool
+) -> None:
+    """Raise `FileError` unless an asset was written after its leftover data, given the write times of both.
+
+    `partitioned` says whether the leftover data consists of partitions.
+    """
+    if old and max(old) >= max(current, default=0):
+        data, state = ("partitions", "without") if partitioned else ("unpartitioned data", "with")
+        raise FileError(
+            f"Nothing was deleted, because the latest write of {asset} in this store was to its {data}."
+            f" Materialize the asset {state} partitions first."
+        )
+
+
 class Storage(ABC, Generic[P, S]):
     """The abstract base class for a backend that stages, commits, and reads versions of assets.
 
@@ -253,6 +282,35 @@ class Storage(ABC, Generic[P, S]):
     def filter_possibly_staged(self, slots: Sequence[AssetPartition]) -> Sequence[AssetPartition]:
         """Return the asset partitions in `slots` that may have staged versions."""
         return slots
+
+    def find_leftover_data(self, slot: AssetPartition) -> LeftoverData | None:
+        """Find the asset's unpartitioned data if `slot` is a partition, and its partitions otherwise."""
+        del slot
+        return None
+
+    def warn_about_leftover_data(self, slot: AssetPartition, warn: Callable[[str], object]) -> None:
+        """Call `warn` if this storage still has data from before an asset's partitioning was added or removed.
+
+        Call this after writing `slot`. The data isn't deleted, because it may be the only copy.
+        """
+        try:
+            leftover = self.find_leftover_data(slot)
+        except FileError:
+            # The write has succeeded, and the next write checks again.
+            return
+        if leftover is None:
+            return
+        change, data, option = (
+            ("with partitions", "unpartitioned data is", "--unpartitioned")
+            if slot.partition
+            else ("without partitions", "partitions are", "--partitions")
+        )
+        command = ["comity", "node", "prune", option, str(leftover.store), f"--asset={slot.name}", "--yes"]
+        warn(
+            f"{slot.name} is now written {change}, but its old {data} still stored in {leftover.location}."
+            " Comity no longer updates or filters that data, which may contain PII. If you don't need it, delete"
+            f" it with: {shlex.join(command)}"
+        )
 
     def with_expected_reads(self, slots: Sequence[AssetPartition]) -> Self:
         """Return this storage, prepared to read the current versions of the asset partitions `slots` in that order."""

@@ -15,6 +15,7 @@ import typer
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import require_confirmation
 from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.invocation import has_worker_environment
 from comity.node.cli.terminal.options import (
     CommonOptions,
     declare_flag,
@@ -42,6 +43,22 @@ OutOfDateOption = Annotated[
         " Pass the directory or DuckDB file that contains the data.",
     ),
 ]
+PartitionsOption = Annotated[
+    Path | None,
+    declare_option(
+        "STORE",
+        "Instead of pruning records, delete the old partitions of an asset that is no longer partitioned."
+        " Pass the directory or DuckDB file that contains the data.",
+    ),
+]
+UnpartitionedOption = Annotated[
+    Path | None,
+    declare_option(
+        "STORE",
+        "Instead of pruning records, delete the old unpartitioned data of an asset that is now partitioned."
+        " Pass the directory or DuckDB file that contains the data.",
+    ),
+]
 SnapshotsOption = Annotated[
     str,
     declare_option(
@@ -58,6 +75,7 @@ SnapshotsOption = Annotated[
     "comity node prune --older-than 365",
     "comity node prune --older-than 365 --yes --json",
     "comity node prune --out-of-date data",
+    "comity node prune --partitions data --asset orders",
     "comity node prune --snapshots lake/export --asset partner_export",
 )
 def prune(
@@ -69,9 +87,12 @@ def prune(
         ),
     ] = None,
     out_of_date: OutOfDateOption = None,
+    partitions: PartitionsOption = None,
+    unpartitioned: UnpartitionedOption = None,
     snapshots: SnapshotsOption = "",
     asset: Annotated[
-        str, declare_option("ASSET", "With --snapshots, the asset that is stored in the table.")
+        str,
+        declare_option("ASSET", "With --partitions, --unpartitioned, or --snapshots, the asset to prune."),
     ] = "",
     catalog: Annotated[
         str,
@@ -98,6 +119,10 @@ def prune(
     consent. It does not remove any records. The node must be running, because it signs a record of each
     deletion for your partners.
 
+    With --partitions or --unpartitioned, the command deletes the data that an asset left in one of Comity's
+    stores when its partitioning was removed or added. It doesn't need a node, and deletes nothing unless the
+    asset has been written since that change.
+
     With --snapshots, the command deletes a Delta or Iceberg table's old snapshots, tags, logs, and data
     files, and then scans the remaining files for withheld data. The node must be running. As a safeguard,
     nothing is deleted unless all of the table's current data files are found in the table's directory.
@@ -106,14 +131,28 @@ def prune(
     materialization record. It also exits with status 1 if old files may still exist outside the table's
     directory, or as earlier object versions in a bucket.
     """
-    if [older_than is not None, out_of_date is not None, bool(snapshots)].count(True) != 1:
-        raise typer.BadParameter("Specify exactly one of --older-than, --out-of-date, or --snapshots.")
+    store = partitions or unpartitioned
+    if sum(map(bool, (older_than, out_of_date, partitions, unpartitioned, snapshots))) != 1:
+        raise typer.BadParameter(
+            "Specify exactly one of --older-than, --out-of-date, --partitions, --unpartitioned, or --snapshots."
+        )
+    if store is not None and not asset:
+        raise typer.BadParameter("--partitions and --unpartitioned require --asset.")
     if snapshots and not asset:
         raise typer.BadParameter(
             "--snapshots requires --asset, because the asset's permit determines which data is withheld."
         )
-    if (asset or catalog) and not snapshots:
-        raise typer.BadParameter("--asset and --catalog require --snapshots.")
+    if (catalog or (asset and store is None)) and not snapshots:
+        raise typer.BadParameter(
+            "--catalog requires --snapshots, and --asset requires --partitions, --unpartitioned, or --snapshots."
+        )
+    if store is not None:
+        from comity.node.cli.operating.node_prune_leftovers import delete_leftover_data
+
+        delete_leftover_data(at, store.absolute(), asset, partitioned=partitions is not None, yes=yes)
+        return
+    if at.home is None and has_worker_environment():
+        at.load_signing_context().require_node_directory()
     if snapshots:
         if not all(map(find_spec, ("pandas", "pyarrow", "pyiceberg" if catalog else "deltalake"))):
             raise ConfigError(

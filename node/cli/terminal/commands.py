@@ -28,7 +28,7 @@ NODE_EXTRA_PACKAGES: Final = frozenset(
 )
 """The packages that are installed only with the `node` extra."""
 _DIRECTORY_COMMANDS: Final = frozenset(
-    {"audit-mode", "config check", "node doctor", "node prune", "node start", "observe", "worker"}
+    {"audit-mode", "config check", "node doctor", "node start", "observe", "worker"}
 )
 """The commands and groups that open the node directory's files without first checking that it exists."""
 

@@ -1,7 +1,7 @@
-"""Deletes out-of-date asset versions from a DuckDB store, after a person has withdrawn consent.
+"""Deletes versions from a DuckDB store, after a person has withdrawn consent or an asset's partitioning has changed.
 
-The versions are also deleted from the store's separate databases for previews and non-default execution modes. Dropping
-a table leaves its data in the file, so the whole database is rewritten.
+Out-of-date versions are also deleted from the store's separate databases for previews and non-default execution modes.
+Dropping a table leaves its data in the file, so the whole database is rewritten.
 
 A deleted version stays listed in the `comity.versions` table. That entry prevents an earlier version from becoming
 current, and lets a retry find the deleted version again.
@@ -31,7 +31,12 @@ from comity.steps.storage.duckdb.connection import (
     run_in_transaction,
 )
 from comity.steps.storage.generations import parse_generation
-from comity.steps.storage.interfaces import AssetPartition, FileError, translate_disk_errors
+from comity.steps.storage.interfaces import (
+    AssetPartition,
+    FileError,
+    require_superseded,
+    translate_disk_errors,
+)
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 
@@ -130,7 +135,8 @@ def delete_tables(client: NodeClient, outdated: Sequence[OutOfDateTables]) -> in
     for database in sorted({database for version in outdated for database in version.tables}):
         in_database = [version for version in outdated if database in version.tables]
         with translate_disk_errors(f"Cannot rewrite {database}"):
-            _rewrite_without_versions(database, in_database)
+            names = [name for version in in_database for name in version.tables[database]]
+            _rewrite_without_tables(database, names, [version.slot for version in in_database])
     for version in outdated:
         client.record_deletion(
             DeletionRequest(version.version.actuation, "store", len(version.list_locations()))
@@ -138,7 +144,35 @@ def delete_tables(client: NodeClient, outdated: Sequence[OutOfDateTables]) -> in
     return sum(len(version.list_locations()) for version in outdated)
 
 
-def _rewrite_without_versions(database: Path, outdated: Sequence[OutOfDateTables]) -> None:
+def find_leftover_tables(database: Path, asset: str, *, partitioned: bool) -> list[str]:
+    """Return the tables of an asset's old partitions, or of its old unpartitioned versions.
+
+    Raises:
+        `FileError`: if the database cannot be read, or if the asset was last written to one of these tables.
+    """
+    with open_duckdb(database, writes=False) as connection:
+        if not versions.has_version_tables(connection):
+            return []
+        old = versions.list_asset_tables(connection, asset, partitioned=partitioned)
+        current = versions.list_asset_tables(connection, asset, partitioned=not partitioned)
+    require_superseded(asset, old.values(), current.values(), partitioned=partitioned)
+    return sorted(old)
+
+
+def delete_leftover_tables(database: Path, asset: str, names: Sequence[str], *, partitioned: bool) -> None:
+    """Drop the tables that `find_leftover_tables` returned, and rewrite the database.
+
+    Raises:
+        `FileError`: if the database is busy, has another hard link, or cannot be rewritten.
+    """
+    # The view needs to know only whether the asset is now partitioned, so any partition key will do.
+    slot = AssetPartition.from_name(asset, "" if partitioned else "any")
+    with translate_disk_errors(f"Cannot rewrite {database}"):
+        _rewrite_without_tables(database, names, [slot])
+
+
+def _rewrite_without_tables(database: Path, names: Sequence[str], slots: Sequence[AssetPartition]) -> None:
+    """Drop version tables, recreate the views of the assets in `slots`, and rewrite the database file."""
     # Write the copy in the database's `.tmp` directory, the only place where a connection can access other files.
     file, temp_path = database.resolve(), Path(f"{database}.tmp", "anew")
     original_stat = file.stat()
@@ -151,11 +185,9 @@ def _rewrite_without_versions(database: Path, outdated: Sequence[OutOfDateTables
     # connection.
     with ExitStack() as descriptors, open_duckdb(database, writes=True) as connection:
         with run_in_transaction(connection):
-            for name in (name for version in outdated for name in version.tables[database]):
+            for name in names:
                 connection.execute(f"DROP TABLE IF EXISTS {versions.quote_version_table(name)}")
-            for slot in {
-                (version.slot.path, not version.slot.partition): version.slot for version in outdated
-            }.values():
+            for slot in {(slot.path, not slot.partition): slot for slot in slots}.values():
                 versions.recreate_view(connection, slot)
         connection.execute("CHECKPOINT")
         shutil.rmtree(temp_path.parent, ignore_errors=True)

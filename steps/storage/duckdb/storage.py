@@ -52,6 +52,7 @@ from comity.steps.storage.interfaces import (
     AssetPartition,
     FileError,
     FileMissingError,
+    LeftoverData,
     MeasuredVersion,
     Storage,
     StoredVersion,
@@ -197,6 +198,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         group: whether the database file's Unix group may read it.
         active_transaction: the transaction that all operations share inside `Storage.open_batch`, if any.
         read_ahead: the prefetch buffer that `Storage.with_expected_reads` sets up, if any.
+        leftover_counts: for each asset that this object has committed, the number of tables from before its
+            partitioning changed. They are counted during the commit, because opening the database again is slow.
     """
 
     path: Path
@@ -205,10 +208,11 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     group: bool = False
     active_transaction: _Transaction | None = field(default=None, repr=False, compare=False)
     read_ahead: _ReadAheadBuffer | None = field(default=None, repr=False, compare=False)
+    leftover_counts: dict[str, int] = field(default_factory=dict[str, int], repr=False, compare=False)
 
     def with_isolated_storage(self, folder: str) -> DuckDBStorage:
         path = self.path.parent / ISOLATED_FOLDER / folder / self.path.name
-        return replace(self, path=path, versions=0, group=False, read_ahead=None)
+        return replace(self, path=path, versions=0, group=False, read_ahead=None, leftover_counts={})
 
     def get_dataset_location(self, slot: AssetPartition) -> DatasetLocation | None:
         view = get_asset_view(slot.path)
@@ -250,6 +254,14 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 for name in {slot.name for slot in slots}
             }
         return [slot for slot in slots if slot.partition in staged[slot.name]]
+
+    def find_leftover_data(self, slot: AssetPartition) -> LeftoverData | None:
+        if (count := self.leftover_counts.get(slot.name)) is None:
+            with self._open_connection(writes=False) as connection:
+                count = _count_leftover_tables(connection, slot)
+        tables = "1 table" if count == 1 else f"{count:,} tables"
+        location = f"{self.path} ({tables} in the schema {VERSIONS_SCHEMA})"
+        return LeftoverData(self.path, location) if count else None
 
     def prepare(self, table: Table | BatchedTable) -> PreparedTable:
         from comity.steps.tables.batches import to_batches_if_large
@@ -571,6 +583,11 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             yield txn
             for slot in txn.stale_views.values():
                 duckdb_versions.recreate_view(connection, slot)
+                self.leftover_counts[slot.name] = _count_leftover_tables(connection, slot)
+
+
+def _count_leftover_tables(connection: Connection, slot: AssetPartition) -> int:
+    return len(duckdb_versions.list_asset_tables(connection, slot.name, partitioned=not slot.partition))
 
 
 def _compute_digest(table: Table | BatchedTable) -> TableDigest:

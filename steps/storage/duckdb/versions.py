@@ -236,6 +236,21 @@ def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
     return {str(partition) for (partition,) in rows}
 
 
+def list_asset_tables(connection: Connection, asset: str, *, partitioned: bool) -> dict[str, int]:
+    """Map the tables of an asset's partitioned or unpartitioned versions to when they were staged, in milliseconds.
+
+    The version-tracking tables must exist.
+    """
+    rows = fetch_all_rows(
+        connection,
+        f"SELECT name, staged_at FROM {COMITY_SCHEMA}.versions WHERE asset = ? AND (partition <> '') = ?",  # noqa: S608  # the name is a constant
+        asset,
+        partitioned,
+    )
+    existing = list_table_names(connection) if rows else set[str]()
+    return {str(name): int(staged_at) for name, staged_at in rows if name in existing}
+
+
 def require_view_name_available(
     connection: Connection, slot: AssetPartition, staged_after_ms: int, *, tables_exist: bool = False
 ) -> None:

@@ -42,6 +42,10 @@ class NamedTableStorage(FilesStorage):
         del slot
         return self.asset_folder.root / self.name
 
+    def find_leftover_data(self, slot: AssetPartition) -> None:
+        """Return nothing, because the file's name doesn't depend on whether the asset is partitioned."""
+        del slot
+
     def _prepare_write_path(self, slot: AssetPartition) -> Path:
         return self.get_path(slot)
 

@@ -62,6 +62,7 @@ from comity.steps.storage.disk.sealed_files import (
     create_sealing_writer,
     require_sealable_size,
 )
+from comity.steps.storage.files.leftovers import list_asset_files
 from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import (
     BATCH_BYTES,
@@ -69,6 +70,7 @@ from comity.steps.storage.interfaces import (
     AssetPartition,
     FileError,
     FileMissingError,
+    LeftoverData,
     MeasuredVersion,
     Storage,
     StoredVersion,
@@ -268,6 +270,15 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return build_file_dataset_name(
             self.asset_folder.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
         )
+
+    def find_leftover_data(self, slot: AssetPartition) -> LeftoverData | None:
+        root, formats = self.asset_folder.root, [self.file_format]
+        files = list_asset_files(root, slot.path, formats, partitioned=not slot.partition)
+        if not files:
+            return None
+        count = "1 file" if len(files) == 1 else f"{len(files):,} files"
+        location = files[0] if slot.partition else root.joinpath(*slot.path)
+        return LeftoverData(root, f"{location} ({count}, including records and earlier versions)")
 
     def require_valid_names(self, *slots: AssetPartition) -> None:
         for slot in slots:

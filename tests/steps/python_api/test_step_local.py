@@ -140,7 +140,6 @@ def test_script_and_dagster_share_results_and_lineage(project, here, partition):
 
 
 def test_node_commands_find_the_local_node_and_stop_ends_it(project, here, monkeypatch):
-    monkeypatch.delenv("COMITY_HOME", raising=False)
     monkeypatch.setenv("HOME", str(project.parent))
     home = str(find_local_node_for_code(project).home)
     assert command("config", "check", "--json").json["home"] == home
