@@ -15,9 +15,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from comity.attestation.policy.classification_lint import lint_classification
+from comity.attestation.policy.classification_lint import ClassificationWarning, lint_classification
 from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.releases import EVERYBODY
+from comity.node.coalition.class_typos import ClassTypo, find_misspelled_classes
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.connectivity import check_connectivity, find_dialable_members
 from comity.node.coalition.epoch_signing import decode_epoch
@@ -72,12 +73,21 @@ def check_policy_names(
     bodies = [source.policy for source in sources]
     class_names = _list_class_names(read_taxonomy(taxonomy) if taxonomy else active_taxonomy)
     warnings += (finding for source in sources for finding in source.lines.warnings)
-    for path, body in zip(policies, bodies, strict=True):
-        document = read_toml(path, FILE_BYTES_MAX)
+    for source, body in zip(sources, bodies, strict=True):
+        document = source.lines.document
         others = [other for other in bodies if other is not body]
         findings = lint_classification(body, _collect_namespaces(members), others)
         findings += lint_pooled_tables(body, bodies, names, class_names)
+        typos = find_misspelled_classes(source, others)
+        # The classification linter doesn't see settings such as `closed`, so it may suggest the misspelled name.
+        misleading = {f"did you mean {typo.name}?" for typo in typos}
+        findings = [d for d in findings if d.key[:1] != ("assets",) or d.hint not in misleading]
         warnings += [build_key_warning(document, d.key, d.code, d.message, d.hint) for d in findings]
+        warnings += [
+            build_key_warning(document, typo.key, "unknown_class", typo.problem, typo.hint)
+            for typo in typos
+            if not any(_reports_typo(finding, typo) for finding in findings)
+        ]
         if members is not None:
             warnings += _check_member_names(
                 document, ("observers",), document.values.get("observers", ()), names
@@ -94,6 +104,14 @@ def check_policy_names(
             key = ("classes", index, "issuers")
             warnings += _check_member_names(document, key, entry.get("issuers", ()), names)
     return warnings
+
+
+def _reports_typo(finding: ClassificationWarning, typo: ClassTypo) -> bool:
+    """Check whether a warning from the classification linter is about the same two class names as `typo`."""
+    if finding.code != "unknown_class":
+        return False
+    names = {name.rstrip("?,") for name in f"{finding.message} {finding.hint}".split()}
+    return typo.name in names and (finding.key == typo.key or typo.intended in names)
 
 
 def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:

@@ -6,38 +6,38 @@ protect less than it appears to.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 from functools import cache
+from itertools import islice
 from typing import Final
 
-import msgspec
-
-from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.releases import is_class_within
 from comity.node.client.step_schemas import PermittedOutput
+from comity.node.coalition.class_typos import (
+    ClassUses,
+    collect_column_class_uses,
+    collect_data_class_uses,
+    find_misspelled_classes,
+    find_similar_class,
+)
 from comity.node.coalition.entry_settings import REPLACEMENT_SETTINGS, EntrySetting
 from comity.node.coalition.governance_files import PolicySource
-from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.protections import AssetProtections, build_example_asset_ids, get_column_classes
-from comity.node.coalition.table_terms import DEFAULT_POOLING_ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import (
-    PLAIN,
-    WILDCARD,
     compute_policy_column_key,
     list_name_and_wildcard_keys,
 )
+from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.name_escaping import escape_column_name
-from comity.protocol.serialization.toml_document import KeyPath, suggest_closest_name
+from comity.protocol.serialization.toml_document import suggest_closest_name
 from comity.protocol.serialization.toml_values import quote_toml_string
 
-_TYPO_SIMILARITY_MIN: Final = 0.8
-"""The minimum difflib similarity ratio at which a name is considered a misspelling of another name."""
+_TYPOS_SHOWN_MAX: Final = 5
+"""The maximum number of misspelled classes in one error. A typo that was copied to many entries needs only a few."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,80 +65,50 @@ def require_known_classes(
         `ConfigError`: if the file assigns a class that no rule or other setting refers to, or a class that looks like a
             misspelling of another.
     """
-    policies, document = (source.policy, *others), source.lines.document
-    texts = (source.lines.source_rules, *(policy.rules for policy in others))
-    entries = [entry for policy in active_policies for entry in policy.list_entries()]
-    referenced = {"internal", "outgoing"}.union(
-        *(collect_names_in_rules(text, "data class") for text in texts),
-        *(policy.sealed for policy in policies),
-        (entry.data_class for policy in policies if policy.tables for entry in DEFAULT_POOLING_ENTRIES),
-        (release.data_class for policy in policies for release in policy.releases),
+    policies, active = (source.policy, *others), list(active_policies)
+    entries = [entry for policy in active for entry in policy.list_entries()]
+    data_classes = {entry.data_class for entry in entries}
+    column_classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
+    data = collect_data_class_uses(source, others)
+    data.ruled.update(name for policy in policies for name in _list_sealed_and_released_classes(policy))
+    # A name that is already active only causes a warning, because it may be intentional.
+    published = data_classes.union(
+        column_classes,
+        *(policy.closed for policy in active),
+        *map(_list_sealed_and_released_classes, active),
+        *(entry.classes.values() for policy in active for entry in policy.recognises),
     )
-    uses: list[tuple[KeyPath, str]] = [
-        (("column_classes", name), name)
-        for name, table in document.values.get("column_classes", {}).items()
-        if isinstance(table, dict)
-    ]
-    uses += ((("closed",), name) for name in source.policy.closed)
-    uses += (
-        (("assets", position, "data_class"), entry.data_class)
-        for position, entry in enumerate(source.policy.assets)
-    )
-    _require_referenced_classes(source, uses, referenced, {entry.data_class for entry in entries})
-    referenced = {PLAIN, "personal"}.union(*(collect_names_in_rules(text, "column class") for text in texts))
-    referenced.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
-    published = {column.column_class for entry in entries for column in entry.list_column_classes()}
-    _require_referenced_classes(source, list(_iter_column_class_uses(source)), referenced, published)
+    typos = [typo for typo in find_misspelled_classes(source, others) if typo.name not in published]
+    if typos:
+        document = source.lines.document
+        lines = (f"{document.format_location(typo.key)}: {typo.problem}; {typo.hint}" for typo in typos)
+        raise ConfigError(" ".join(islice(lines, _TYPOS_SHOWN_MAX)))
+    _require_referenced_classes(source, data, data_classes)
+    _require_referenced_classes(source, collect_column_class_uses(source, others), column_classes)
 
 
-def _iter_column_class_uses(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
-    values = source.lines.document.values
-    for data_class, table in values.get("column_classes", {}).items():
-        if isinstance(table, list):
-            yield ("column_classes", data_class), data_class
-        else:
-            yield from ((("column_classes", data_class, name), name) for name in table)
-    for position, entry in enumerate(values.get("assets", ())):
-        yield from (
-            (("assets", position, "column_classes"), name) for name in entry.get("column_classes", ())
-        )
-        listed = msgspec.convert(entry, AssetEntry).list_classified_columns()
-        yield from (
-            (("assets", position, "columns"), name) for name in sorted({c.column_class for c in listed})
-        )
-    yield from ((setting.key, name) for setting in source.lines for name in setting.classes)
+def _list_sealed_and_released_classes(policy: Policy) -> list[str]:
+    return [*policy.sealed, *(release.data_class for release in policy.releases)]
 
 
-def _require_referenced_classes(
-    source: PolicySource,
-    uses: Sequence[tuple[KeyPath, str]],
-    referenced: set[str],
-    published: Collection[str],
-) -> None:
+def _require_referenced_classes(source: PolicySource, classes: ClassUses, published: Collection[str]) -> None:
+    uses, referenced = [*classes.selected, *classes.assigned], classes.ruled
     counts = Counter(name.partition("/")[0] for _, name in uses)
     for key, name in (use for use in uses if use[1] not in referenced):
         parent_classes = {known for known in referenced if is_class_within(name, known)}
-        # `outgoing/sub` is not a misspelling of `outgoing`, and `non_personal` is not a misspelling of `personal`.
-        similar_length = [known for known in referenced - parent_classes if abs(len(known) - len(name)) <= 1]
         is_used = bool(parent_classes) or name in published or counts[name.partition("/")[0]] > 1
-        if closest := get_close_matches(name, similar_length, 1, _TYPO_SIMILARITY_MIN):
-            is_used = is_used and _differs_only_by_short_tag(name, closest[0])
-        if not is_used:
-            known = sorted({*referenced, *(other for _, other in uses)} - {name})
+        closest = find_similar_class(name, referenced - parent_classes)
+        if closest or not is_used:
+            known = [closest] if closest else sorted({*referenced, *(other for _, other in uses)} - {name})
             raise source.lines.document.build_error(
-                key, f"class {name} is not used by any rule; {suggest_closest_name(name, closest or known)}"
+                key, f"class {name} is not used by any rule; {suggest_closest_name(name, known)}"
             )
 
 
-def _differs_only_by_short_tag(name: str, other: str) -> bool:
-    """Check whether two names differ only by digits or a short tag, as in `tier1`/`tier2` or `region_a`/`region_b`."""
-    return re.findall("[a-z]{3,}", name) == re.findall("[a-z]{3,}", other)
-
-
-def check_entry_settings(
+def require_effective_settings(
     source: PolicySource, forecast_assets: Callable[[AssetRule], Sequence[AssetForecast]]
-) -> Iterator[str]:
-    """Check the settings of a policy's entries, such as `mask`, and yield a warning for each likely column typo.
+) -> None:
+    """Check the settings of a policy's entries, such as `mask`.
 
     Raises:
         `ConfigError`: if a setting would have no effect.
@@ -159,21 +129,8 @@ def check_entry_settings(
                 " this entry above it."
             )
             raise document.build_error(setting.key, text)
-        assets = forecast_assets(entry)
         if setting.verb in REPLACEMENT_SETTINGS:
-            _require_column_not_dropped(source, setting, assets, get_dropped_classes)
-        known = [column.name for column in entry.columns]
-        known += (name for asset in assets for name in asset.columns)
-        original_names = {name.casefold(): name for name in known}
-        for name in (
-            name for name in setting.columns if name.casefold() not in original_names and name[0] != WILDCARD
-        ):
-            for closest in get_close_matches(name.casefold(), original_names, 1, _TYPO_SIMILARITY_MIN - 0.1):
-                yield str(
-                    document.build_error(
-                        setting.key, f"unknown column {name}; did you mean {original_names[closest]}?"
-                    )
-                )
+            _require_column_not_dropped(source, setting, forecast_assets(entry), get_dropped_classes)
     _require_unshadowed_entries(source)
 
 

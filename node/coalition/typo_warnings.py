@@ -1,4 +1,4 @@
-"""Warns if an output escapes a stricter policy entry only because of a single typo in the output's name."""
+"""Detects single typos in names, and warns if a typo lets an output escape a stricter policy entry."""
 
 from __future__ import annotations
 
@@ -60,6 +60,27 @@ class AssetTypoDetector:
             for other in sorted(similar - {part}):
                 if _is_mistyped(part, other):
                     yield part, "/".join([*parts[:index], other, *parts[index + 1 :]])
+
+
+def is_one_edit_apart(one: str, other: str) -> bool:
+    """Check whether two strings differ by one added, removed, or replaced character, or by two swapped neighbors."""
+    if one == other or abs(len(one) - len(other)) > 1:
+        return False
+    start = next((i for i, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), None)
+    if start is None:
+        return True
+    one, other = one[start:], other[start:]
+    return one[1:] in (other, other[1:]) or one == other[1:] or one == other[1::-1] + other[2:]
+
+
+def is_name_mistyped(name: str, other: str) -> bool:
+    """Check whether `name` differs from `other` by a single typo rather than on purpose."""
+    typed, intended = _normalize_name(name), _normalize_name(other)
+    return (
+        name != other
+        and (typed == intended or is_one_edit_apart(typed, intended))
+        and _is_mistyped(name, other)
+    )
 
 
 def _normalize_name(name: str) -> str:

@@ -105,6 +105,7 @@ class DbtTable:
         load_columns: a function that reads the classes and sources of the table's columns, which can be slow.
         contract: whether dbt enforces that the table has exactly these columns.
         settings: how dbt builds the table in an ordinary run. It is `None` for a source, or if the adapter is unknown.
+        sql: the model's SQL, including its Jinja. It is empty for anything other than a SQL model.
     """
 
     id: str
@@ -116,6 +117,7 @@ class DbtTable:
     types: Mapping[str, str]
     load_columns: Callable[[], DbtColumns] = field(compare=False)
     settings: ModelSettings | None = field(default=None, compare=False)
+    sql: str = field(default="", compare=False, repr=False)
 
 
 def list_dbt_tables(manifest: object) -> list[DbtTable]:
@@ -141,9 +143,14 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
             types={n: column.data_type for n, column in nodes[unique_id].columns.items() if column.data_type},
             load_columns=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
             settings=_read_settings(cast("Mapping[str, Any]", manifest), unique_id, nodes[unique_id]),
+            sql=_get_model_sql(nodes[unique_id]),
         )
         for unique_id, key in keys.items()
     ]
+
+
+def _get_model_sql(node: _ManifestNode) -> str:
+    return node.raw_code if (node.resource_type, node.language) == ("model", "sql") else ""
 
 
 def _read_settings(manifest: Mapping[str, Any], unique_id: str, node: _ManifestNode) -> ModelSettings | None:

@@ -58,10 +58,10 @@ if TYPE_CHECKING:
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_responses import ClassificationGap
     from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.coalition.column_typos import KnownColumns
     from comity.node.coalition.governance_files import PolicySource
     from comity.node.coalition.warnings import FileWarning
     from comity.node.signing.context import SigningContext
-    from comity.protocol.bodies.governance import Policy
 
 MembersOption = Annotated[
     list[Path] | None,
@@ -204,12 +204,17 @@ def lint_policy(
     The command checks that asset patterns refer to members of your coalition, or to organizations that you
     add with --card. If the node is running, it also checks the patterns against the node's known assets.
 
+    The command also reports misspelled classes and columns. To learn an asset's columns, it uses the node's
+    records if the node is running, and the projects that you pass with --dagster or --dbt.
+
     With --dagster, the command loads every code location and compares its assets with the policy. It reports
     policy entries that match no asset, assets that seem to have been renamed, assets that still need to be
     classified, and export columns that the policy neither allows nor withholds. No node is needed, so you can
     run this in CI with --strict.
     """
     from comity.attestation.policy.lint import PolicyNames, lint_rules
+    from comity.node.cli.rules.policy_known_columns import find_column_typos
+    from comity.node.coalition.column_typos import omit_reported_typos
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.name_warnings import check_policy_names
     from comity.node.coalition.unclassified_columns import find_policy_classification_gaps
@@ -217,37 +222,33 @@ def lint_policy(
 
     members = load_known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     taxonomy = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    dbt_summary, project, policy_gaps, patterns_by_rule = (
-        None,
-        None,
-        list["ClassificationGap"](),
-        dict[str, str](),
-    )
+    dbt_summary, project = None, None
+    policy_gaps, patterns_by_rule = list["ClassificationGap"](), dict[str, str]()
     if file.suffix == ".cedar":
         _reject_project_options(file, dbt, dagster)
-        rules_path, rules, policy_names, file_warnings = (
-            file,
-            read_rules(file),
-            PolicyNames(),
-            list["FileWarning"](),
-        )
+        rules_path, rules = file, read_rules(file)
+        policy_names, file_warnings = PolicyNames(), list["FileWarning"]()
         problems = lint_rules(rules, policy_names)
     else:
         source = read_policy(file)
         rules_path, rules, patterns_by_rule = source.rules_path, source.policy.rules, source.lines.patterns
         policy_names = PolicyNames.from_policy(source.policy, taxonomy)
         file_warnings = check_policy_names([file], taxonomy_file, members)
+        assets, columns = fetch_known_assets(at), list["KnownColumns"]()
         if dagster is not None:
-            differences, project = _compare_with_dagster(source, dagster, _find_project_owner(at, card or ()))
+            owner = _find_project_owner(at, card or ())
+            differences, project, columns = _compare_with_dagster(source, dagster, owner)
             file_warnings += differences
         else:
-            file_warnings += _compare_with_known_assets(at, file, source)
+            file_warnings += _compare_with_known_assets(file, source, assets)
         policy_gaps += find_policy_classification_gaps(source.policy)
         if dbt is not None:
-            file_warnings, dbt_summary, dbt_gaps = _compare_with_dbt(
-                _find_project_owner(at, card or ()), file, source.policy, dbt, file_warnings
+            file_warnings, dbt_summary, dbt_gaps, dbt_columns = _compare_with_dbt(
+                _find_project_owner(at, card or ()), file, source, dbt, file_warnings
             )
             policy_gaps += dbt_gaps
+            columns += dbt_columns
+        file_warnings += omit_reported_typos(find_column_typos(at, [source], assets, columns), file_warnings)
         problems = source.lint_rules(taxonomy)
     obligations = _describe_rule_obligations(rules, policy_names, patterns_by_rule)
     errors = [problem for problem in problems if problem.severity == "error"]
@@ -357,18 +358,18 @@ def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
     return read_card(cards[0]).member if cards else None
 
 
-def _compare_with_known_assets(at: CommonOptions, file: Path, source: PolicySource) -> list[FileWarning]:
+def _compare_with_known_assets(file: Path, source: PolicySource, assets: set[str]) -> list[FileWarning]:
     from comity.node.coalition.name_warnings import find_misspelled_patterns
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
 
-    assets = fetch_known_assets(at)
     return [*find_misspelled_patterns([file], assets), *find_shadowed_exports(source, assets)]
 
 
 def _compare_with_dagster(
     source: PolicySource, project: Path, member: str | None
-) -> tuple[list[FileWarning], dict[str, Any]]:
-    """Return the differences between a policy and a Dagster project, and a summary of what was compared."""
+) -> tuple[list[FileWarning], dict[str, Any], list[KnownColumns]]:
+    """Return the differences between a policy and a Dagster project, a summary, and the assets' known columns."""
+    from comity.node.coalition.column_typos import list_project_columns
     from comity.node.coalition.policy_project_comparison import ProjectComparison
     from comity.node.coalition.scripted_tables import find_script_outputs
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
@@ -390,21 +391,24 @@ def _compare_with_dagster(
     tables = find_script_outputs(project if project.is_dir() else project.parent)
     tables += (table for location in locations.values() for table in location.tables)
     external = {name for location in locations.values() for name in location.read}
-    comparison = ProjectComparison(source, tables, external, member or next(iter(domains), "member.invalid"))
+    member = member or next(iter(domains), "member.invalid")
+    comparison = ProjectComparison(source, tables, external, member)
     warnings = [*find_shadowed_exports(source, comparison.ids.values()), *comparison.find_problems()]
     unused = comparison.list_unused_patterns()
-    return warnings, {"locations": list(locations), "assets": len(tables), "unused_patterns": unused}
+    summary = {"locations": list(locations), "assets": len(tables), "unused_patterns": unused}
+    return warnings, summary, list_project_columns(tables, member)
 
 
 def _compare_with_dbt(
-    member: str | None, file: Path, policy: Policy, project: Path, warnings: Sequence[FileWarning]
-) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap]]:
+    member: str | None, file: Path, source: PolicySource, project: Path, warnings: Sequence[FileWarning]
+) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap], list[KnownColumns]]:
     """Compare a policy with a dbt project.
 
     Returns:
         The earlier `warnings` (with advice that fits the project) followed by the differences, a summary of what was
-        compared, and the gaps in the policy's classification.
+        compared, the gaps in the policy's classification, and the tables' known columns.
     """
+    from comity.node.coalition.column_typos import list_dbt_columns
     from comity.node.coalition.policy_dbt_comparison import (
         compare_with_dbt,
         read_dbt_project,
@@ -412,11 +416,12 @@ def _compare_with_dbt(
     )
     from comity.node.coalition.unclassified_columns import find_dbt_classification_gaps
 
-    tables = read_dbt_project(project)
+    tables, policy = read_dbt_project(project), source.policy
     differences, unmatched_patterns = compare_with_dbt(file, policy, tables, member)
     dbt_summary = {"tables": len(tables), "member": member or "", "other_patterns": unmatched_patterns}
     revised = revise_distinct_advice(warnings, policy, tables, member)
-    return revised + differences, dbt_summary, list(find_dbt_classification_gaps(policy, tables, member))
+    gaps = list(find_dbt_classification_gaps(policy, tables, member))
+    return revised + differences, dbt_summary, gaps, list_dbt_columns(source, tables, member)
 
 
 @register_command(
@@ -541,8 +546,9 @@ def publish(
     """Validate the project's policy, show what will change, and activate it.
 
     The command publishes comity/policy.toml in your organization's single-member coalition, leaving other
-    policies unchanged. To catch typos, it rejects a policy that uses a class that is not referenced anywhere
-    else. If the change would remove a protection from an asset, the command asks for confirmation.
+    policies unchanged. To catch typos, it rejects a policy that uses a class that looks misspelled or is not
+    referenced anywhere else. If a column looks misspelled, or if the change would remove a protection from an
+    asset, the command asks for confirmation.
 
     To change the policy of a coalition that you share with partners, pass `--coalition NAME`. The command
     then reads comity/NAME/policy.toml if that file exists, and sends the change to your partners as a
@@ -629,6 +635,7 @@ def _write_draft(
     force: bool,
 ) -> None:
     from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+    from comity.node.cli.rules.policy_known_columns import find_column_typos
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition_file
     from comity.node.coalition.epoch_signing import sign_draft
@@ -667,6 +674,7 @@ def _write_draft(
             files, taxonomy_file, load_known_members(signing.home.path, card or (), at.coalition)
         ),
         *find_misspelled_patterns(files, assets),
+        *find_column_typos(at, sources, assets),
         *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
         *describe_newly_shared_assets(signing, file),
         *lint_policies(sources, classes or get_epoch_taxonomy(current, previous_epoch), file.draft),

@@ -19,6 +19,7 @@ import msgspec
 from comity.node.cli.membership.coalition_output import print_coalition_warnings, print_draft_changes
 from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS, submit_draft
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+from comity.node.cli.rules.policy_known_columns import find_column_typos
 from comity.node.cli.rules.policy_outdated_assets import (
     fetch_known_assets,
     find_outdated_assets,
@@ -49,7 +50,11 @@ from comity.node.coalition.governance_files import (
 from comity.node.coalition.initial_policy import TAXONOMY_FILE
 from comity.node.coalition.name_warnings import check_policy_names, find_misspelled_patterns
 from comity.node.coalition.next_epoch_drafts import draft_next_epoch
-from comity.node.coalition.policy_mistakes import AssetForecast, check_entry_settings, require_known_classes
+from comity.node.coalition.policy_mistakes import (
+    AssetForecast,
+    require_effective_settings,
+    require_known_classes,
+)
 from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.signed_successors import record_new_draft
@@ -102,7 +107,7 @@ def publish_project_policy(
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
             )
-            concerns += check_entry_settings(
+            require_effective_settings(
                 source, cache(partial(_predict_permits, signing, draft_spec, source.policy, assets))
             )
             effects += _iter_protection_changes(
@@ -110,6 +115,7 @@ def publish_project_policy(
             )
             if source.name in before:
                 concerns += _describe_widened_rules(before[source.name], source)
+        typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
     changes, epoch = list_draft_changes(draft), len(current.epochs)
@@ -124,17 +130,15 @@ def publish_project_policy(
         "missing": [],
     }
     if not changes:
-        value["epoch"] = epoch - 1
+        value |= {"epoch": epoch - 1, "warnings": value["warnings"] + typos}
         if not at.as_json:
             print_coalition_warnings(Console(), value["warnings"])
         show_lines(value, at.as_json, "These rules are already active.")
         return
     concerns += describe_newly_shared_assets(signing, draft)
     concerns += (change.describe_loss() for change in effects if change.lost)
-    members, taxonomy = (
-        load_known_members(signing.home.path, (), at.coalition),
-        get_epoch_taxonomy(current, current.epochs[-1]),
-    )
+    members = load_known_members(signing.home.path, (), at.coalition)
+    taxonomy = get_epoch_taxonomy(current, current.epochs[-1])
     value["warnings"] += [
         *check_policy_names(files, taxonomy_file, members, taxonomy),
         *find_misspelled_patterns(files, assets),
@@ -143,15 +147,14 @@ def publish_project_policy(
     value |= {"epoch": epoch, "outdated": find_outdated_assets(signing, draft_spec)}
     if not at.as_json:
         _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
-    _confirm_despite_warnings(at, concerns, yes=yes)
+    typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
+    _confirm_despite_warnings(at, typo_lines + concerns, yes=yes)
+    value["warnings"] += typos
     value |= _activate_or_propose(
         signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
     )
-    print_output(
-        value,
-        at.as_json,
-        lambda out: _print_publish_result(out, value, has_partners=len(current.current_members) > 1),
-    )
+    has_partners = len(current.current_members) > 1
+    print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
 
 
 def _select_files_to_publish(

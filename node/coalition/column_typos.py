@@ -1,0 +1,282 @@
+"""Finds misspelled column names in a policy, by comparing them with what is known about the assets' columns.
+
+A name is reported only if no matching asset is known to have it, and a known column has nearly the same name. A policy
+may list a column before it exists, so an unknown name alone is not a mistake. The less is known about the columns, the
+closer the two names must be.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Final
+
+import msgspec
+
+from comity.node.client.export_detection import ProjectAsset
+from comity.node.coalition.export_settings import CLASS_PREFIX
+from comity.node.coalition.governance_files import PolicySource
+from comity.node.coalition.personal_column_names import list_possibly_personal_columns
+from comity.node.coalition.policy_dbt_comparison import PolicyEntryIndex
+from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
+from comity.node.coalition.typo_warnings import is_one_edit_apart
+from comity.node.coalition.warnings import FileWarning, build_key_warning
+from comity.node.derived_state.export_entries import has_wildcard
+from comity.node.sql_tracing.dbt_manifest import DbtTable
+from comity.node.sql_tracing.selected_columns import find_selected_columns
+from comity.protocol.decision_inputs.column_classes import WILDCARD, split_into_words
+from comity.protocol.serialization.name_escaping import escape_asset_name
+from comity.protocol.serialization.toml_document import KeyPath
+
+_LETTERS_MIN: Final = 3
+"""The length below which names aren't compared, because unrelated names such as `id` and `ip` differ by one letter."""
+_DISTINCTIVE_LETTERS_MIN: Final = 8
+"""The length from which two real names rarely differ by one letter. Shorter ones do, such as `county` and `country`."""
+_SIMILARITY_MIN: Final = 0.7
+"""The minimum difflib similarity ratio for a name in a protective setting, where a missed typo would expose data."""
+_PROTECTIVE_SETTINGS: Final = (
+    *("drop", "mask", "pseudonymize", "generalize"),
+    *("without_listed", "only_listed", "without_flagged", "min_count"),
+)
+_OTHER_SETTINGS: Final = ("keep", "keep_personal", "plain", "withhold")
+
+
+@dataclass(frozen=True, slots=True)
+class KnownColumns:
+    """What one source, such as a dbt manifest or the node, knows about an asset's columns.
+
+    Attributes:
+        asset: the asset's ID, with `*` as the member if the member is unknown.
+        names: the columns that the asset has, before Comity removes any.
+        is_complete: whether the asset has no other columns.
+        possible: other names that may be columns, such as the columns of the asset's inputs.
+    """
+
+    asset: str
+    names: Collection[str] = ()
+    is_complete: bool = False
+    possible: Collection[str] = ()
+
+
+def list_project_columns(tables: Sequence[ProjectAsset], member: str) -> list[KnownColumns]:
+    """List the columns that a Dagster project's definitions and code reveal."""
+    by_name = {table.asset: table for table in tables}
+    return [
+        KnownColumns(
+            f"{member}/{escape_asset_name(table.asset)}",
+            {*table.columns, *table.selected, *table.sources} - {WILDCARD},
+            bool(table.all_columns),
+            {*table.mentioned}.union(*(by_name[p].all_columns for p in table.parents if p in by_name)),
+        )
+        for table in tables
+    ]
+
+
+def list_dbt_columns(
+    source: PolicySource, tables: Sequence[DbtTable], member: str | None
+) -> list[KnownColumns]:
+    """List the columns that a dbt project documents or selects.
+
+    Parsing SQL is slow, so a model's SQL is read only if its policy entry lists columns.
+    """
+    index, positions = PolicyEntryIndex(source.policy.assets, member), find_entries_with_columns(source)
+    by_id, known = {table.id: table for table in tables}, list[KnownColumns]()
+    for table in tables:
+        asset, selected = index.to_asset_id(table.asset), [WILDCARD]
+        if table.sql and table.settings and index.find_matching_entry(asset) in positions:
+            selected = find_selected_columns(table.sql, table.settings.adapter, {})
+        names = {*table.columns, *selected} - {WILDCARD}
+        inputs = {name for parent in table.parents if parent in by_id for name in by_id[parent].columns}
+        known.append(KnownColumns(asset, names, table.contract or WILDCARD not in selected, inputs))
+    return known
+
+
+def find_entries_with_columns(source: PolicySource) -> set[int]:
+    """Return the index of each `[[assets]]` entry that refers to a column."""
+    return {position for position, entry in enumerate(_parse(source).assets) if _list_entry_columns(entry)}
+
+
+def find_misspelled_columns(source: PolicySource, known: Iterable[KnownColumns]) -> list[FileWarning]:
+    """Return a warning, with the likely intended name, for each misspelled column in a policy."""
+    policy, by_entry = _parse(source), _group_by_entry(source, known)
+    typos: list[tuple[KeyPath, str, str]] = []
+    for position, entry in enumerate(policy.assets):
+        if not (settings := _list_entry_columns(entry)):
+            continue
+        columns, is_exact = _ColumnMatcher(by_entry[position]), not has_wildcard(entry.pattern)
+        declared = _ColumnMatcher(
+            [*by_entry[position], KnownColumns("", settings.get("columns", ()))]
+            if entry.columns
+            else by_entry[position]
+        )
+        for setting, names in settings.items():
+            matcher = columns if setting == "columns" else declared
+            is_protective = is_exact and setting in _PROTECTIVE_SETTINGS
+            typos += (
+                (("assets", position, setting), *typo)
+                for typo in matcher.iter_typos(
+                    names, is_protective=is_protective, is_class_list=setting == "column_classes"
+                )
+            )
+    everywhere = _ColumnMatcher([columns for group in by_entry.values() for columns in group])
+    for name, table in policy.column_classes.items():
+        lists = {(name, kind): table[kind] for kind in table} if isinstance(table, dict) else {(name,): table}
+        for key, names in lists.items():
+            typos += (
+                (("column_classes", *key), *typo) for typo in everywhere.iter_typos(names, is_class_list=True)
+            )
+    for position, purpose in enumerate(policy.purposes):
+        typos += (
+            (("purposes", position, "columns"), *typo) for typo in everywhere.iter_typos(purpose.columns)
+        )
+    return [
+        build_key_warning(
+            source.lines.document,
+            key,
+            "unknown_column",
+            f"unknown column {name}",
+            f"did you mean {intended}?",
+        )
+        for key, name, intended in typos
+    ]
+
+
+def omit_reported_typos(typos: Iterable[FileWarning], earlier: Iterable[FileWarning]) -> list[FileWarning]:
+    """Return the warnings from `find_misspelled_columns` whose mistake no earlier warning reports."""
+    # A message consists of a key, such as `assets[2].mask`, and the problem.
+    reported = [
+        warning["message"].partition(": ")
+        for warning in earlier
+        if warning["code"] in ("unknown_column", "dbt_column_missing")
+    ]
+    return [
+        typo
+        for typo in typos
+        for key, _, name in [typo["message"].partition(": unknown column ")]
+        if not any(key == other and f"column {name} " in f"{problem} " for other, _, problem in reported)
+    ]
+
+
+def _parse(source: PolicySource) -> PolicyFile:
+    return msgspec.convert(source.lines.document.values, PolicyFile)
+
+
+def _list_entry_columns(entry: AssetEntry) -> dict[str, list[str]]:
+    """Map each of an entry's settings to the column names and wildcards in it, omitting settings that have none."""
+    settings: dict[str, Iterable[str]] = {
+        setting: getattr(entry, setting) or () for setting in (*_OTHER_SETTINGS, *_PROTECTIVE_SETTINGS)
+    }
+    settings["rows_by"] = [entry.rows_by]
+    settings["columns"] = [column if isinstance(column, str) else column.name for column in entry.columns]
+    settings["column_classes"] = [name for names in entry.column_classes.values() for name in names]
+    if (group := entry.min_group) is not None:
+        settings["min_group"] = [*([group.by] if isinstance(group.by, str) else group.by), group.distinct]
+    return {
+        setting: columns
+        for setting, names in settings.items()
+        if (columns := [name for name in names if name.strip(WILDCARD) and not name.startswith(CLASS_PREFIX)])
+    }
+
+
+def _group_by_entry(
+    source: PolicySource, known: Iterable[KnownColumns]
+) -> defaultdict[int | None, list[KnownColumns]]:
+    """Group assets by the index of the policy entry that matches them, or by `None` if no entry does."""
+    by_entry = defaultdict[int | None, list[KnownColumns]](list)
+    indexes: dict[str, PolicyEntryIndex] = {}
+    for columns in known:
+        member = columns.asset.partition("/")[0]
+        if member not in indexes:
+            indexes[member] = PolicyEntryIndex(source.policy.assets, None if member == WILDCARD else member)
+        by_entry[indexes[member].find_matching_entry(columns.asset)].append(columns)
+    return by_entry
+
+
+class _ColumnMatcher:
+    """The known columns of a group of assets, against which the names in a policy are checked."""
+
+    def __init__(self, known: Sequence[KnownColumns]) -> None:
+        # Different sources may use different members for the same asset, so only the paths are compared.
+        complete = {columns.asset.partition("/")[2] for columns in known if columns.is_complete}
+        incomplete = [columns for columns in known if columns.asset.partition("/")[2] not in complete]
+        self._is_complete = not any(columns.asset for columns in incomplete)
+        self._valid = {name.casefold() for columns in known for name in (*columns.names, *columns.possible)}
+        names = {name for columns in known for name in columns.names}
+        names.update(name for columns in incomplete for name in columns.possible)
+        self._columns = {name.casefold(): name for name in sorted(names)}
+
+    def iter_typos(
+        self, names: Sequence[str], *, is_protective: bool = False, is_class_list: bool = False
+    ) -> Iterator[tuple[str, str]]:
+        """Yield each misspelled name in one setting, with the intended name.
+
+        Args:
+            is_protective: whether a misspelled name would leave a column unprotected.
+            is_class_list: whether the names assign a class. Such a list often has common PII names as a precaution.
+        """
+        listed = {name.casefold() for name in names}
+        for name in dict.fromkeys(names):
+            text, is_wildcard = name.removeprefix(WILDCARD), name.startswith(WILDCARD)
+            if name.casefold() in self._valid:
+                continue
+            if (is_class_list or is_wildcard) and list_possibly_personal_columns("people", [text]):
+                continue
+            columns = self._columns
+            if is_wildcard:
+                words = split_into_words(text)
+                text, columns = "_".join(words), self._list_endings(len(words))
+                if text.casefold() in columns:
+                    continue
+            # A name that the setting already lists is not what the author meant to write.
+            candidates = {key: column for key, column in columns.items() if column.casefold() not in listed}
+            if intended := self._find_intended(text, candidates, is_protective=is_protective):
+                yield name, intended
+
+    def _list_endings(self, count: int) -> dict[str, str]:
+        """Map the last `count` words of each column to the wildcard that matches them."""
+        endings = ("_".join(split_into_words(name)[-count:]).casefold() for name in self._columns.values())
+        return {ending: f"{WILDCARD}{ending}" for ending in endings}
+
+    def _find_intended(self, name: str, columns: Mapping[str, str], *, is_protective: bool) -> str:
+        name, numbers = name.casefold(), re.findall(r"\d+", name)
+        matches = [key for key in columns if _is_misspelling(name, key, is_complete=self._is_complete)]
+        if not matches and is_protective and self._is_complete:
+            matches = get_close_matches(name, columns, 1, _SIMILARITY_MIN)
+        matches = [key for key in matches if re.findall(r"\d+", key) == numbers]
+        return columns[get_close_matches(name, matches, 1, 0)[0]] if matches else ""
+
+
+def _is_misspelling(name: str, column: str, *, is_complete: bool) -> bool:
+    """Check whether a case-folded name is a misspelling of a column's name.
+
+    Unless `is_complete` is set, `name` may be a real column, so only differences that are rarely intentional count.
+    """
+    words, column_words = re.findall(r"[^\W_]+", name), re.findall(r"[^\W_]+", column)
+    typed, intended = "".join(words), "".join(column_words)
+    if typed == intended:
+        return bool(typed)
+    if len(intended) < _LETTERS_MIN:
+        return False
+    if len(words) == len(column_words):
+        pairs = [pair for pair in zip(words, column_words, strict=True) if pair[0] != pair[1]]
+        # Tags such as those in `score_a` and `score_b` differ on purpose.
+        if any(len(word) == len(other) == 1 for word, other in pairs):
+            return False
+        if is_complete and all(
+            is_one_edit_apart(word, other)
+            or (len(word) >= _DISTINCTIVE_LETTERS_MIN and sorted(word) == sorted(other))
+            for word, other in pairs
+        ):
+            return True
+    if not is_one_edit_apart(typed, intended):
+        return False
+    is_plural = typed.removesuffix("s") == intended.removesuffix("s")
+    is_swapped_or_doubled = sorted(typed) == sorted(intended) or (
+        re.sub(r"(.)\1", r"\1", typed) == re.sub(r"(.)\1", r"\1", intended)
+    )
+    return (
+        is_complete or is_swapped_or_doubled or (len(intended) >= _DISTINCTIVE_LETTERS_MIN and not is_plural)
+    )
