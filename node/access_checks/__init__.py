@@ -7,6 +7,7 @@ This package only reads the node's state, and never writes to it. Its modules, i
 - `authorization.py`: applies the conditions to a request.
 - `version_conditions.py`, `receiver_conditions.py`, and `permit_conditions.py`: implement the conditions.
 - `copy_status.py`: turns the outcome into statuses and messages for stores and for users.
+- `list_losses.py`: detects opt-out lists that have lost most of their entries.
 
 Spec: docs/spec/clearance.md.
 """

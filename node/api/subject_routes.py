@@ -9,6 +9,7 @@ from __future__ import annotations
 import trio
 from starlette.responses import Response
 
+from comity.node.access_checks.list_losses import list_unconfirmed_losses
 from comity.node.api.context import (
     CoalitionContextParam,
     NodeContextParam,
@@ -26,7 +27,6 @@ from comity.node.client.subject_index_schemas import (
     IndexPartResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.list_losses import list_unconfirmed_losses
 from comity.node.intents.execution import list_uses
 from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
+from comity.node.access_checks.list_losses import list_unconfirmed_losses
 from comity.node.client.expiry_schemas import (
     EXPIRY_WARNING_S,
     FREE_BYTES_MIN,
@@ -30,7 +31,6 @@ from comity.node.coalition.expiry_messages import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name
-from comity.node.derived_state.list_losses import list_unconfirmed_losses
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state

@@ -2,7 +2,7 @@
 
 The version that an export used last is a *baseline* of the list. A baseline whose entries the list has lost is retained
 even after the export has moved on, so a rerun can't clear the warning. Only an operator's confirmation removes it.
-`node/derived_state/list_losses.py` does the comparison. Previews never change a baseline.
+`node/access_checks/list_losses.py` does the comparison. Previews never change a baseline.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
-from comity.node.client.problems import RequestRefusedError
-from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import compute_crossing_key
-from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.list_losses import (
+from comity.node.access_checks.list_losses import (
     find_latest_list_version,
     find_list_loss,
     find_opt_out_lists,
     format_loss_warning,
     measure_loss,
 )
+from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
+from comity.node.client.problems import RequestRefusedError
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import compute_crossing_key
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.intents.drafting.filter_lists import find_filter_list_version
 from comity.node.node_dir.list_baselines import (
@@ -118,8 +118,8 @@ def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListCon
     asset = resolve_asset_id(core, request.asset)
     histories, latest = read_list_histories(home), find_latest_list_version(core, asset)
     history, name = histories.get(asset, ListHistory()), format_local_asset_name(core, asset)
-    loss = latest and find_list_loss(core, home, history, latest)
-    baseline = latest and _build_baseline(home, latest)
+    loss = find_list_loss(core, home, history, latest) if latest is not None else None
+    baseline = _build_baseline(home, latest) if latest is not None else None
     if loss is None or baseline is None:
         raise RequestRefusedError("not_found", f"{name} has no change that is waiting for confirmation.", 404)
     if request.change != loss.change:

@@ -237,6 +237,17 @@ def test_warning_survives_restart_pruning_restore_and_a_deleted_index(here: Stud
     assert list_problems(north, "study") == []
 
 
+def test_list_can_be_compared_if_the_index_of_its_previous_version_is_gone(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    write_list(clinic, range(20))
+    export(clinic)
+    (used,) = (clinic.home / "subjects").iterdir()
+    write_list(clinic, range(21))
+    (newer,) = set((clinic.home / "subjects").iterdir()) - {used}
+    newer.unlink()
+    assert not write_list(clinic, range(22))
+
+
 def test_baseline_is_read_from_records_after_an_upgrade(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, build_rule())
     write_list(north, range(30))
