@@ -76,6 +76,16 @@ groups:
           summary: "The latest versions of some assets on {{ $labels.instance }} are invalidated or tainted ({{ $labels.state }}: {{ $value }})."
           runbook: docs/troubleshooting.md#version-is-invalidated
 
+      # The alert resolves when the asset is materialized again or passes an inspection.
+      - alert: ComityInspectionFailed
+        expr: comity_inspected_assets{status=~"unreadable|changed|violates"} > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The stored data of some assets on {{ $labels.instance }} failed its latest inspection ({{ $labels.status }}: {{ $value }})."
+          runbook: docs/troubleshooting.md#inspection-failed
+
       # The metric is 0 if the node has no certificate.
       - alert: ComityCertificateEnds
         expr: (comity_certificate_expires_timestamp_seconds - time() < 14 * 86400) and (comity_certificate_expires_timestamp_seconds > 0)

@@ -63,6 +63,7 @@ _OPERATIONS: Final = (
     *share_routes.reader_routes.operations,
     *subject_routes.reader_routes.operations,
     *subject_routes.operator_routes.operations,
+    *inspection_routes.reader_routes.operations,
     *reader_routes.routes.operations,
     *governance_routes.trial_routes.operations,
     *code_routes.routes.operations,

@@ -91,6 +91,7 @@ from comity.node.intents.deciding.returned_column_tracking import (
     record_returned_columns,
 )
 from comity.node.intents.drafting.coalition_drafts import is_step_in_audit_mode, split_audit_mode_request
+from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.execution import (
     copies,
     materializations,
@@ -112,6 +113,7 @@ from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.node.views.expiry_warnings import list_expiry_warnings
+from comity.node.views.stored_data import list_input_warnings
 from comity.protocol.errors import StoreError
 
 AUDIT_MODE_PREPARE_TIMEOUT_S: Final = 1.0
@@ -139,6 +141,9 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
         warnings += iter_open_export_warnings(at.core, body)
+        if body.inputs:
+            realm = predict_environment(at.core, body.credential, body.ticket)
+            warnings += list_input_warnings(at.core, body.inputs, realm)
         return (
             is_audit_mode,
             warnings,

@@ -6,14 +6,23 @@ from typing import Final
 
 from starlette.responses import Response
 
-from comity.node.api.context import NodeContextParam, build_json_response, create_role_routes
+from comity.node.api.context import (
+    CoalitionContextParam,
+    NodeContextParam,
+    build_json_response,
+    create_role_routes,
+    run_generator_incrementally,
+)
+from comity.node.client.stored_data_responses import StoredDataStatus
 from comity.node.client.stored_data_schemas import InspectionsRequest, InspectionsResponse, PartitionName
 from comity.node.intents.execution import inspection_results
+from comity.node.views.stored_data import collect_stored_data_status
 
 RESULTS_PER_CALL: Final = 50
 """The number of results that one call on the worker thread saves, so that votes don't wait for a whole request."""
 
 routes = create_role_routes("bridge")
+reader_routes = create_role_routes("reader")
 
 
 @routes.post("/inspections", InspectionsResponse)
@@ -27,3 +36,11 @@ async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> 
         results = body.results[first : first + RESULTS_PER_CALL]
         ignored += await at.service.call(inspection_results.save_results, at.core, results, realm, reporter)
     return build_json_response(InspectionsResponse(ignored))
+
+
+@reader_routes.get("/stored-data", StoredDataStatus)
+async def get_stored_data_status(at: CoalitionContextParam) -> Response:
+    """Summarize the inspection results, and the records that may no longer describe the stored data."""
+    return build_json_response(
+        await run_generator_incrementally(at.service, collect_stored_data_status(at.core))
+    )

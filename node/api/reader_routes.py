@@ -88,11 +88,11 @@ from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
 from comity.node.views.audit_mode_report import build_audit_mode_report as observation_report
 from comity.node.views.departures import assess_member_departure
-from comity.node.views.exports import list_exports
 from comity.node.views.health import build_status_with_health
 from comity.node.views.member_problems import explain_why_undecidable
 from comity.node.views.request_facts import build_request_facts
 from comity.node.views.result_facts import get_result_details
+from comity.node.views.stored_data import collect_exports_with_warnings
 from comity.node.views.version_reports import list_version_reports
 from comity.node.views.why import build_why_response
 from comity.protocol.limits import INT_MAX
@@ -418,7 +418,9 @@ async def get_audit_mode_report(
 @routes.get("/exports", ExportsResponse)
 async def get_export_summary(at: CoalitionContextParam) -> Response:
     """List your organization's exports with their kept, masked, withheld, and undecided columns."""
-    return await at.call_and_respond(list_exports, at.core)
+    return build_json_response(
+        await run_generator_incrementally(at.service, collect_exports_with_warnings(at.core))
+    )
 
 
 @routes.get("/endings", list[ExpiringItem])

@@ -10,6 +10,12 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.code_schemas import CodeStatement
 from comity.node.client.responses import DecisionDetails, IntentDetails, ReasonEntry, WaitingSummary
+from comity.node.client.stored_data_responses import (
+    AssetInspection,
+    GapEntry,
+    InspectionEntry,
+    StoredDataWarning,
+)
 from comity.node.client.version_responses import (
     InvalidatedVersionDetails,
     LaterProblem,
@@ -193,6 +199,16 @@ class WhyResponse(TypedDict):
     """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
     them, its rows may differ from its record.
     """
+    gaps: NotRequired[list[GapEntry]]
+    """The reasons to think that the asset was written after its latest record, with the blocking gaps first."""
+    warnings: NotRequired[list[StoredDataWarning]]
+    """Why the stored data may contain what the records say was withheld. For a run or a record, these are the warnings
+    about the first 50 export partitions among its outputs.
+    """
+    inspection: NotRequired[InspectionEntry | None]
+    """The latest inspection result for the asset's partition, or null if its latest version has none."""
+    asset_inspection: NotRequired[AssetInspection | None]
+    """The inspection results for all of the asset's partitions, or null if there are none."""
     intents: list[ExplainedIntent]
     """Up to 50 of the most recent intents, in step order for a run and newest first otherwise."""
     intents_more: int

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnShape
+from comity.node.client.stored_data_responses import StoredDataWarning
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 
 ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
@@ -155,6 +156,8 @@ class ExportState:
     sign: str = ""
     own_writes: list[str] = field(default_factory=list[str])
     is_unseen: bool = False
+    warnings: list[StoredDataWarning] = field(default_factory=list[StoredDataWarning])
+    """Why the stored data may not match `columns`, which describes what the policy does in the next run."""
 
     @property
     def is_fully_withheld(self) -> bool:

@@ -137,6 +137,7 @@ if TYPE_CHECKING:
         WithdrawalRequest,
         WithdrawalResponse,
     )
+    from comity.node.client.stored_data_responses import StoredDataStatus
     from comity.node.client.version_responses import (
         AssetUses,
         DerivedAssetsResponse,
@@ -331,6 +332,10 @@ class NodeClient:
         from comity.node.client.export_schemas import ExportsResponse
 
         return self._get("/v1/exports", ExportsResponse)
+
+    def get_stored_data_status(self) -> StoredDataStatus:
+        """Summarize the inspection results, and the records that may no longer describe the stored data."""
+        return self._request_json("/v1/stored-data")
 
     def verify_input(self, form: ReadRequest) -> ReadResponse:
         """Have the node verify an input's bytes before you deserialize them."""

@@ -16,6 +16,7 @@ from typing import Literal, NotRequired, TypeAlias, TypedDict, final
 
 from comity.node.client.responses import ReasonEntry, Restriction
 from comity.node.client.step_schemas import ParameterValue, StepOutcome
+from comity.node.client.stored_data_responses import GapEntry, StoredDataWarning
 from comity.node.client.stored_data_schemas import InspectionStatus
 from comity.protocol.bodies.engine_media_types import EnforcementDetails
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
@@ -277,6 +278,10 @@ class Lineage(TypedDict):
     """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
     them, its rows may differ from its record.
     """
+    gaps: NotRequired[list[GapEntry]]
+    """The reasons to think that the asset was written after this record. Empty unless this is the latest version."""
+    warnings: NotRequired[list[StoredDataWarning]]
+    """Why the stored data may contain what this record says was withheld. Empty unless this is the latest version."""
 
 
 class PartitionVersion(TypedDict):

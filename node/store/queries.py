@@ -724,10 +724,10 @@ class Store(Database):
 
     def count_inspections(
         self, coalition: bytes, realm: str, name: str | None, unrecorded_since: int
-    ) -> list[tuple[str, int, int, int, int]]:
+    ) -> list[tuple[str, int, int, int]]:
         """Count the inspection results that still apply, for one asset or for all assets.
 
-        Each entry has a head name, a status rank, the number of partitions, and the oldest and newest result's time.
+        Each entry has a head name, a status rank, the number of partitions, and the newest result's time.
         """
         return self._fetch_matching_rows(
             sql_statements.INSPECTION_COUNTS,

@@ -156,7 +156,7 @@ WORST_INSPECTION: Final = (
     f"SELECT * {_CURRENT_INSPECTIONS} AND name = :name{{}} ORDER BY rank DESC, at, partition LIMIT 1"
 )
 INSPECTION_COUNTS: Final = f"""
-SELECT name, rank, count(*), min(at), max(at) {_CURRENT_INSPECTIONS} AND realm = :realm{{}} GROUP BY name, rank
+SELECT name, rank, count(*), max(at) {_CURRENT_INSPECTIONS} AND realm = :realm{{}} GROUP BY name, rank
 """
 DELETE_UNRECORDED_INSPECTIONS: Final = """
 DELETE FROM inspections WHERE head = 0 AND (at < :before OR (name, partition) IN (

@@ -66,7 +66,7 @@ class LabeledGauge:
 class Metrics:
     """All Prometheus metrics of one node. They can be updated from any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self) -> None:  # noqa: PLR0915  # one statement per metric
         registry = self.registry = CollectorRegistry()
         ProcessCollector(registry=registry)
 
@@ -99,6 +99,8 @@ class Metrics:
         self.rejected = self._register_labeled_counter("comity_records_rejected_total")
         self.parked = self._register_counter("comity_records_parked_total")
         self.versions_invalidated = self._register_labeled_gauge("comity_versions_wrong")
+        self.inspected_assets = self._register_labeled_gauge("comity_inspected_assets")
+        self.last_inspection = self._register_gauge("comity_last_inspection_timestamp_seconds")
         self.pages = self._register_labeled_counter("comity_feed_pages_total")
         self.epoch = self._register_gauge("comity_epoch_number")
         self.log_records = self._register_labeled_gauge("comity_log_records")

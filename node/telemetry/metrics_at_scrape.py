@@ -20,6 +20,7 @@ from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.held_run_lookup import list_held_runs
+from comity.node.derived_state.inspections import InspectionSummary, merge_summaries, summarize_inspections
 from comity.node.telemetry.log_lines import count_dropped_lines
 from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.health import CHECKS, list_health_problems
@@ -67,6 +68,7 @@ class _CoalitionSnapshot:
     credential_expires: dict[str, int]
     logs: dict[str, LogStatus]
     problems: Counter[str]
+    inspections: InspectionSummary
 
 
 class MetricsExporter:
@@ -167,6 +169,9 @@ class MetricsExporter:
                 for state in INVALID_STATES
             }
         )
+        inspections = merge_summaries([snapshot.inspections for snapshot in snapshots])
+        metrics.inspected_assets.set(inspections.count_by_status())
+        metrics.last_inspection.set(inspections.newest_at)
         metrics.epoch.set(sum(snapshot.epoch for snapshot in snapshots))
         logs, now = [entry for snapshot in snapshots for entry in snapshot.logs.items()], core.clock.now()
         metrics.log_records.set({name: log["size"] for name, log in logs})
@@ -254,6 +259,7 @@ def _snapshot_coalition(
             problem["check"]
             for problem in list_health_problems(core, service.get_connected_members(), connections)
         ),
+        inspections=summarize_inspections(core),
         logs={core.name if is_unique else core.coalition.hex()[:8]: log}
         if (log := build_log_status(core))
         else {},

@@ -26,12 +26,18 @@ from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
-from comity.node.derived_state.record_gaps import has_record_gap, list_assets_with_gap
+from comity.node.derived_state.record_gaps import (
+    find_record_gaps,
+    has_record_gap,
+    list_assets_with_gap,
+    list_latest_versions,
+)
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.messages.workloads import describe_workload
 from comity.node.store.rows import Head
+from comity.node.views.stored_data import convert_gaps_to_entries, list_partition_warnings
 from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import (
     Intent,
@@ -151,6 +157,8 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
         cores |= input_cores
     nearest = ListPage(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
     page = nearest if select_page is None else select_page(versions)
+    slot = (first.body.asset, first.body.partition, first.header.realm)
+    is_latest = any(version.id == target for _, version in list_latest_versions(core, *slot))
     return {
         "target": target.hex(),
         "asset": first.body.asset,
@@ -162,6 +170,8 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
         "complete": not missing and len(page.rows) == len(versions),
         "may_be_overwritten": has_record_gap(core, first, "audit_mode"),
         "audit_mode_sources": list_audit_mode_sources(core, first),
+        "gaps": convert_gaps_to_entries(find_record_gaps(core, first) if is_latest else ()),
+        "warnings": list_partition_warnings(core, *slot) if is_latest else [],
     }
 
 

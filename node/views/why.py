@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.bundles.offline import find_common_code_statements
@@ -42,9 +42,10 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import add_review_details_to_needs, build_statement_summary
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
+from comity.node.derived_state.inspections import find_asset_inspection, find_inspection
 from comity.node.derived_state.intent_status import find_latest_decision
 from comity.node.derived_state.published_assets import list_partner_assets_in_policy
-from comity.node.derived_state.record_gaps import has_record_gap
+from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap
 from comity.node.derived_state.record_lookup import (
     ID_DIGITS_MIN,
     find_record_by_id_prefix,
@@ -57,6 +58,7 @@ from comity.node.derived_state.stricter_rules import describe_newly_withheld_col
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
 from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
+from comity.node.messages.inspections import describe_worst_partition
 from comity.node.messages.workloads import describe_workload
 from comity.node.store.head_names import build_head_name
 from comity.node.store.rows import Head
@@ -67,6 +69,7 @@ from comity.node.views.invalidated_versions import describe_invalidated_version
 from comity.node.views.lineage import list_audit_mode_sources, list_permit_vouchers
 from comity.node.views.paging import list_recent_records
 from comity.node.views.releases import explain_blocked_copies
+from comity.node.views.stored_data import convert_gaps_to_entries, is_export, list_partition_warnings
 from comity.node.views.waiting_list import list_unsubmitted_step_rows
 from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import (
@@ -106,6 +109,7 @@ if TYPE_CHECKING:
         WrittenVersion,
     )
     from comity.node.client.responses import ReasonEntry
+    from comity.node.client.stored_data_responses import StoredDataWarning
     from comity.node.client.version_responses import LaterProblem
 
 INTENTS_MAX: Final = 50
@@ -121,6 +125,8 @@ SUGGESTIONS_MAX: Final = 3
 SUGGESTION_CANDIDATES_MAX: Final = 500
 """The number of recent intents, and of heads under each trust domain, to search for similar names."""
 REFUSALS_SHOWN_MAX: Final = 3
+WARNED_OUTPUTS_MAX: Final = 50
+"""The number of a run's export partitions that are checked for warnings, which keeps the call short."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +204,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         else newest
     )
     unvouched = core.voucher_state.get_missing_voucher_causes(core, [newest]) if newest is not None else ()
-    return {
+    response: WhyResponse = {
         "what": subject.kind,
         "name": subject.name,
         "partition": subject.partition,
@@ -223,7 +229,49 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         "member": core.identity.member,
         "realm": get_default_environment(core),
         "now": core.clock.now(),
+        "gaps": convert_gaps_to_entries(find_record_gaps(core, newest) if newest is not None else ()),
     }
+    return _add_stored_data(core, subject, response)
+
+
+def _add_stored_data(core: CoalitionCore, subject: WhySubject, response: WhyResponse) -> WhyResponse:
+    """Add the inspection results and the warnings about stored data to a response."""
+    if subject.kind != "asset":
+        response["warnings"] = _list_output_warnings(core, subject)
+        return response
+    realm, overall = response["realm"], find_asset_inspection(core, subject.name, response["realm"])
+    partition = subject.head.partition if subject.head is not None else subject.partition
+    if partition is None:
+        partition = overall["worst"]["partition"] if overall is not None else ""
+    response["inspection"] = find_inspection(core, subject.name, partition, realm)
+    response["asset_inspection"] = overall
+    is_outdated = any(mark["kind"] == "epoch" for mark in response["marks"])
+    response["warnings"] = [
+        warning
+        for warning in list_partition_warnings(core, subject.name, partition, realm)
+        if not (is_outdated and warning["code"] == "stricter_rules")
+    ]
+    return response
+
+
+def _list_output_warnings(core: CoalitionCore, subject: WhySubject) -> list[StoredDataWarning]:
+    """Return one warning for each code and each export that a run or an intent wanted to write.
+
+    A missing record isn't a warning here, because the response says so if a step has recorded nothing.
+    """
+    slots = dict.fromkeys(
+        (group.asset, item.partition, intent.header.realm)
+        for intent in subject.intents[:INTENTS_MAX]
+        for group in intent.body.classes
+        if is_export(core, group.asset)
+        for item in group.items
+    )
+    warnings = {
+        (warning["asset"], warning["code"]): warning
+        for slot in islice(slots, WARNED_OUTPUTS_MAX)
+        for warning in list_partition_warnings(core, *slot)
+    }
+    return [warning for warning in warnings.values() if warning["code"] != "no_record"]
 
 
 def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, column: str) -> bool | None:
@@ -473,8 +521,12 @@ def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> 
     chosen = [head for head in heads if partition in (None, head.partition)]
     if partition is None and len(chosen) > 1:
         what = f"{asset} has {len(chosen)} partitions on this node: {format_partition_list(chosen)}"
+        example = chosen[0].partition
+        if inspection := find_asset_inspection(core, asset, realm):
+            what += f". {describe_worst_partition(inspection, core.clock.now())}"
+            example = inspection["worst"]["partition"]
         raise RequestRefusedError(
-            "partition_missing", what, 409, f"Specify a partition, such as {text}@{chosen[0].partition}"
+            "partition_missing", what, 409, f"Specify a partition, such as {text}@{example}"
         )
     head = chosen[0] if chosen else None
     # If no version is still in effect, the response describes the most recently written version.

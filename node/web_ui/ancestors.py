@@ -44,6 +44,8 @@ def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
         "asset": chain["asset"],
         "partition": chain["partition"],
         "assets": assets,
+        "gaps": chain.get("gaps", []),
+        "warnings": chain.get("warnings", []),
         "assets_more": len(versions) - len(assets),
         "unknown": len(chain["missing"]),
         "older": len(chain["actuations"]) == ANCESTORS_MAX and not chain["complete"],

@@ -25,6 +25,7 @@ from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.exports import build_review_command
+from comity.node.derived_state.inspections import find_asset_inspection
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
@@ -36,6 +37,7 @@ from comity.node.views.intents_and_decisions import build_decision_summary
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.outflow import EgressPath, EgressTracker
 from comity.node.views.paging import LISTED_MAX, list_recent_records
+from comity.node.views.stored_data import StoredDataScan
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -50,7 +52,9 @@ REFUSALS_MAX: Final = 5
 ASSET_BATCH_SIZE: Final = 20
 """Number of assets to read before yielding to other work. A batch takes about a hundredth of a second."""
 ASSETS_PER_SECOND: Final = 100
-"""The overview is cached for one second per this many assets, so that open tabs take little of a large node's time."""
+"""The overview is cached for one second per this many assets or checked partitions, so that open tabs take little of a
+large node's time.
+"""
 
 
 class OverviewBuilder:
@@ -61,6 +65,7 @@ class OverviewBuilder:
         self._lock = trio.Lock()
         self._cached: dict[str, Any] = {}
         self._cached_until = -float("inf")
+        self._versions_checked = 0
 
     async def get_overview(
         self, coalitions: Sequence[tuple[CoalitionService, Mapping[str, PeerConnection]]]
@@ -75,7 +80,7 @@ class OverviewBuilder:
             if requested_at >= self._cached_until:
                 started_at = trio.current_time()
                 self._cached = await run_generator_incrementally(first, self.compute_overview(first.core))
-                self._cached_until = started_at + self._cached["assets_count"] // ASSETS_PER_SECOND
+                self._cached_until = started_at + self._versions_checked // ASSETS_PER_SECOND
         states = [
             await service.call(
                 _summarize_coalition_health, service.core, service.get_connected_members(), peer_connections
@@ -96,9 +101,11 @@ class OverviewBuilder:
             dict[EgressPath, int](),
         )
         refused, refusals, exports = list[Any](), 0, list[dict[str, Any]]()
-        for core in first.coalitions:
+        scans = [StoredDataScan(core) for core in first.coalitions]
+        for core, scan in zip(first.coalitions, scans, strict=True):
+            yield from scan.scan_all_assets(checks_policy=True)
             yield from _add_assets(core, assets)
-            yield from _add_exports(core, exports)
+            yield from _add_exports(core, exports, scan)
             for egress, at in (
                 yield from self._outflows[core.coalition].find_egress_since(core, since)
             ).items():
@@ -107,6 +114,13 @@ class OverviewBuilder:
             yield None
             refused += _iter_recent_refusals(core, since)
         rows = sorted(assets.values(), key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
+        for row in rows[:LISTED_MAX]:
+            row.update(_describe_stored_data(row["asset"], scans))
+            yield None
+        self._versions_checked, active = (
+            sum(s.versions_checked for s in scans),
+            first.coalitions.list_active_cores(),
+        )
         egress_paths = sorted(last_exported_at, key=lambda egress: (-last_exported_at[egress], egress))
         listed = set(select_round_robin(egress_paths, lambda egress: egress.to, LISTED_MAX))
         yield {
@@ -125,6 +139,9 @@ class OverviewBuilder:
             "left_count": len(egress_paths),
             "refused": sorted(refused, key=lambda row: -row["t"])[:REFUSALS_MAX],
             "refused_count": refusals,
+            "stored_data_problems": [
+                p for scan in scans if scan.core in active for p in scan.list_problems()
+            ],
             "audit_mode": first.read_audit_mode().patterns,
         }
 
@@ -180,11 +197,23 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
             yield
 
 
-def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
+def _describe_stored_data(asset: str, scans: Sequence[StoredDataScan]) -> dict[str, Any]:
+    """Return the fields of an asset's row that say whether its record still describes the stored data."""
+    inspections = (
+        find_asset_inspection(scan.core, asset, get_default_environment(scan.core)) for scan in scans
+    )
+    warnings = {warning["code"]: warning for scan in scans for warning in scan.warnings.get(asset, ())}
+    return {"inspection": next(filter(None, inspections), None), "warnings": list(warnings.values())}
+
+
+def _add_exports(
+    core: CoalitionCore, rows: list[dict[str, Any]], scan: StoredDataScan
+) -> Generator[None, None, None]:
     """Add a row to `rows` for each export, with its columns grouped by state as in the export review."""
     if (governance := core.record_set.get_governance()) is None:
         return
     for export in iter_active_exports(core, governance):
+        yield from scan.scan_export(export.asset)
         by_state: dict[str, list[str]] = {}
         for column in export.columns:
             by_state.setdefault(column.state, []).append(column.name)
@@ -197,6 +226,7 @@ def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[N
                 "is_unseen": export.is_unseen,
                 "own_writes": export.own_writes,
                 "review": build_review_command(core) if export.is_undecided else "",
+                **_describe_stored_data(export.asset, [scan]),
             }
         )
         yield

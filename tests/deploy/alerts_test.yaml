@@ -129,6 +129,23 @@ tests:
               runbook: docs/troubleshooting.md#version-is-invalidated
       - {alertname: ComityVersionWrong, eval_time: 20m, exp_alerts: []}
 
+  - name: failed inspections
+    interval: 1m
+    input_series:
+      - {series: 'comity_inspected_assets{job="comity",instance="n",status="violates"}', values: "0x3 2x10 0x10"}
+      - {series: 'comity_inspected_assets{job="comity",instance="n",status="matches"}', values: "7x23"}
+      - {series: 'comity_inspected_assets{job="comity",instance="n",status="columns_match"}', values: "1x23"}
+    alert_rule_test:
+      - {alertname: ComityInspectionFailed, eval_time: 6m, exp_alerts: []}
+      - alertname: ComityInspectionFailed
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: comity, instance: n, status: violates}
+            exp_annotations:
+              summary: "The stored data of some assets on n failed its latest inspection (violates: 2)."
+              runbook: docs/troubleshooting.md#inspection-failed
+      - {alertname: ComityInspectionFailed, eval_time: 20m, exp_alerts: []}
+
   - name: a certificate and a credential that end
     interval: 1m
     input_series:

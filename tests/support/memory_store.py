@@ -447,6 +447,12 @@ class MemoryStore:
         newest = {astuple(row)[1]: row for row in self._list_table_rows(row_type, key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
+    def find_worst_inspection(self, *_: object) -> None:
+        """Return no result. Tests of inspections need the SQLite store."""
+
+    def count_inspections(self, *_: object) -> list[Any]:
+        return []
+
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
         newest = {astuple(row)[:3]: row for row in self._list_table_rows(DatasetRow)}
         return sorted(

@@ -21,6 +21,7 @@ from comity.node.cli.decisions.intent_output import (
     is_start_blocked,
     print_execution_modes,
 )
+from comity.node.cli.decisions.stored_data_output import iter_inspection_lines, iter_warning_messages
 from comity.node.cli.decisions.why_asset_states import (
     AssetState,
     filter_causes_by_class,
@@ -49,8 +50,6 @@ from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
 from comity.node.messages.version_states import (
-    OVERWRITTEN_MESSAGE,
-    describe_audit_mode_sources,
     format_version_state,
 )
 from comity.node.messages.vouchers import describe_voucher
@@ -245,7 +244,7 @@ def _explain_across_coalitions(
 def _has_no_matching_records(explanation: WhyResponse) -> bool:
     known = (explanation["intents"], explanation["unasked"], explanation["refused"])
     return explanation["what"] == "asset" and not (
-        any(known) or explanation["actuation"] or explanation["observed"]
+        any(known) or explanation["actuation"] or explanation["observed"] or explanation.get("inspection")
     )
 
 
@@ -286,14 +285,20 @@ def _print_explanation(
     Args:
         headline: the overall summary line, which has already been printed. The section omits its own summary line if
             the two are identical.
-        printed: the messages that earlier sections have printed about blocked copies to partners. Such a message
-            applies to all coalitions, so this section doesn't repeat it.
+        printed: the messages that earlier sections have printed about stored data and blocked copies to partners.
+            Such a message applies to all coalitions, so this section doesn't repeat it.
     """
     # A single coalition cannot determine why a column is missing.
     if (summary := format_summary_line([explanation])) != headline and not (
         headline and explanation.get("column")
     ):
         out.print(summary)
+    printed = [] if printed is None else printed
+    warnings = (f"warning: {message}" for message in iter_warning_messages(explanation))
+    for line in (*warnings, *iter_inspection_lines(explanation)):
+        if line not in printed:
+            printed.append(line)
+            out.print(f"  {line}")
     if "undecidable" in explanation:
         out.print(f"No decisions can be made: {explanation['undecidable']}")
     requests, is_current = explanation["intents"], "realm" in explanation
@@ -316,7 +321,7 @@ def _print_explanation(
             f"{explanation['what'].replace('_', ' ').capitalize()} {explanation['name']} belongs to the following"
             " intent."
         )
-    _print_refusals(out, explanation, [] if printed is None else printed)
+    _print_refusals(out, explanation, printed)
     for step in explanation["unasked"]:
         _print_unsubmitted_step(out, step)
     for request in requests:
@@ -386,10 +391,6 @@ def _print_audit_mode_warning(out: Console, explanation: WhyResponse) -> None:
     if explanation["observed"]:
         out.print("  Its steps run without enforcement. To see what the rules would do, run:")
         out.print(f"    comity audit-mode report --asset {quote_for_shell(explanation['name'])}")
-    elif explanation.get("may_be_overwritten"):
-        out.print(f"  This describes the latest record. {OVERWRITTEN_MESSAGE}")
-    elif sources := explanation.get("audit_mode_sources"):
-        out.print(f"  {describe_audit_mode_sources(sources)}")
 
 
 def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -> None:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from comity.node.cli.decisions.stored_data_output import format_summary_caveat
 from comity.node.cli.decisions.why_asset_states import (
     DROPPED,
     STRICTER_POLICY_NOTE,
@@ -83,6 +84,10 @@ _COLUMN_ACTION_VERBS: Final = {
 
 def format_summary_line(explanations: Sequence[WhyResponse]) -> str:
     """Format the one-line summary that `comity why` prints first, from the responses of one or more coalitions."""
+    return _summarize_records(explanations) + format_summary_caveat(explanations)
+
+
+def _summarize_records(explanations: Sequence[WhyResponse]) -> str:
     first = explanations[0]
     if any("realm" not in explanation for explanation in explanations):
         return "The node is running an older version of Comity. Restart it to get a one-line summary."

@@ -6,12 +6,14 @@ lineage in an old coalition.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
+from comity.node.cli.decisions.stored_data_output import iter_warning_messages
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import (
     format_asset_partition,
@@ -37,8 +39,6 @@ from comity.node.cli.terminal.output import Console, print_output, print_table, 
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.messages.version_states import (
-    OVERWRITTEN_MESSAGE,
-    describe_audit_mode_sources,
     format_version_state,
 )
 from comity.node.messages.vouchers import describe_voucher
@@ -113,6 +113,7 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
         print_output(response, at.as_json, lambda out: print_lineage(out, response))
     else:
         print_output(response, at.as_json, lambda out: _print_matching_versions(out, response))
+        print_warnings([*iter_warning_messages(response)], strict=False)
         print_list_footer(ListPage(response["actuations"], response["next"], response["left_out"]), at)
 
 
@@ -186,10 +187,8 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
         printed_ids.add(record_id)
         indent = "  " * min(depth, INDENT_DEPTH_MAX)
         _print_version_details(out, version, indent)
-        if not depth and lineage.get("may_be_overwritten"):
-            out.print(f"  {OVERWRITTEN_MESSAGE}")
-        elif not depth and (sources := lineage.get("audit_mode_sources")):
-            out.print(f"  {describe_audit_mode_sources(sources)}")
+        for message in iter_warning_messages(lineage) if not depth else ():
+            out.print(f"  warning: {message}")
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
         if distant := len(version["inputs"]) - len(inputs):
             out.print(f"{indent}  also derived from {format_count(distant, 'version')} further upstream")
@@ -359,6 +358,7 @@ def export(
     with show_progress(_FETCH_PROGRESS_LABEL, as_json=at.as_json):
         data = signing.create_reader_client().export_bundle(name, partition, workloads=True)
     bundle = decode_bundle(data)
+    _warn_about_stored_data(signing, name, partition)
     if form is not ExportFormat.BUNDLE:
         _export_in_format(form, bundle, signing, out, force=force, as_json=at.as_json)
         return
@@ -387,6 +387,18 @@ def export(
         )
 
     print_output(value, at.as_json, print_result)
+
+
+def _warn_about_stored_data(signing: SigningContext, name: str, partition: str | None) -> None:
+    """Warn on stderr if the exported record may no longer describe the stored data, which a bundle can't show."""
+    from comity.node.client import NotFoundError
+    from comity.node.client.list_filters import ListFilter
+
+    # A permit, a refusal, or a proof has no lineage.
+    with suppress(NotFoundError):
+        lineage = signing.create_reader_client().get_lineage(name, partition, ListFilter(limit=1))
+        if "target" in lineage:
+            print_warnings([*iter_warning_messages(lineage)], strict=False)
 
 
 def _export_in_format(

@@ -424,6 +424,7 @@ def _report_undecided_exports(
         "unclassified": exports.unclassified,
         "inactive": exports.inactive,
         "warnings": shadowed,
+        "stored_data_warnings": [warning for export in exports.exports for warning in export.warnings],
     }
     print_output(value, at.as_json, print_result)
     if undecided or (check and exports.unclassified) or (other_coalitions and checks_all_coalitions):
@@ -453,7 +454,16 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
     print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message)
 
 
+def _print_stored_data_warnings(out: Console, exports: ExportsResponse) -> None:
+    """Warn about exports whose stored data may contain what the policy withholds from future runs."""
+    for export in exports.exports:
+        withholds = any(column.state in ("withheld", "replaced") for column in export.columns)
+        for warning in (w for w in export.warnings if withholds or w["code"] != "no_record"):
+            out.print(f"Warning: {warning['message']} {warning['advice']}")
+
+
 def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
+    _print_stored_data_warnings(out, exports)
     for review in (review for review in reviews if review.export.own_writes):
         out.print(
             f"{review.name} appears to write or upload data directly:"

@@ -5,6 +5,7 @@ import { codeName, el, folded, list, visible } from "./dom.js";
 import { lanes, nearest } from "./lanes.js";
 import { counted, row } from "./sentence.js";
 import { get } from "./server.js";
+import { storedDataCard } from "./stored.js";
 import { badge } from "./words.js";
 
 const NAMED_MAX = 6;
@@ -29,6 +30,7 @@ export async function lineage(name) {
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Lineage of ", codeName(pathOf(answer.asset)), answer.partition ? [" (partition ", codeName(answer.partition), ")"] : null),
       el("p", { class: "lead" }, others ? `Derived from ${counted(others, "upstream asset")} in ${counted(members.size, "organization")}.` : "Your node has no record of any upstream assets."),
+      storedDataCard(answer),
       answer.older ? el("p", {}, "This lineage is too long to show in full. The versions furthest upstream are omitted from the diagram, the list, and the counts.") : null,
       answer.unknown ? el("p", {}, `Your node is missing the records for ${counted(answer.unknown, "version")} in this lineage. The nodes that store them may be offline.`) : null,
       assets.length > drawn.size ? el("p", { id: "not-drawn" }, `The diagram shows ${drawn.size} of the closest assets. The list below includes ${assets.length - drawn.size} more.`) : null,

@@ -4,6 +4,7 @@ import { command } from "./commands.js";
 import { codeName, el, facts, folded, grouped, list, table, time } from "./dom.js";
 import { counted, made, row, subject, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
+import { inspected, warningBadge, warningList, withCode } from "./stored.js";
 import { usesOf } from "./uses.js";
 import { waitingFor } from "./waiting.js";
 import { badge, because } from "./words.js";
@@ -52,8 +53,8 @@ export async function overview(key) {
         ? section(
             "exports",
             "Your exports",
-            rows("exports", "Exports", ["Asset", "Rule", "Columns"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry)]), said.exports_count),
-            el("p", { class: "quiet" }, "This table shows the columns that each step last returned and how they will be treated in its next run. A stored version may have different columns. To check, look up the asset on the Why tab."),
+            rows("exports", "Exports", ["Asset", "Rule", "Columns", "Stored data"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry), storedData(entry, `export-${entry.coalition}`)]), said.exports_count),
+            el("p", { class: "quiet" }, "This table shows the columns that each step last returned and how they will be treated in its next run. Stored data may have different columns, especially in partitions that have no record. To check, run ", el("code", {}, "comity inspect ASSET"), "."),
           )
         : null,
       section(
@@ -67,7 +68,7 @@ export async function overview(key) {
         "assets",
         "Your assets",
         el("p", {}, said.assets_count ? [`Your node has records for ${counted(said.assets_count, "asset")}`, said.classes.length ? [". By class: ", row(said.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no records for your organization's assets yet."),
-        rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
+        rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns", "Stored data"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each), storedData(each, "asset")]), said.assets_count),
         said.assets_count ? el("p", { class: "quiet" }, "Each row describes the latest version of an asset, or its last partition if it is partitioned. “Possible PII” marks unclassified columns whose names suggest personal data. This check can miss some PII.") : null,
       ),
     ],
@@ -91,6 +92,14 @@ function columns({ classed, guessed, columns: count }) {
   return lines.map(([kind, names]) => el("div", {}, row(names.map(codeName), NAMED_MAX), " ", badge("marked", kind)));
 }
 
+function storedData({ asset, warnings, inspection }, key) {
+  return [
+    warnings.filter(({ code }) => code !== "inspection_failed").map(({ code }) => el("div", {}, warningBadge(code))),
+    inspection ? el("div", {}, inspected(inspection.worst, inspection.partitions)) : warnings.length ? null : el("div", { class: "quiet" }, "not inspected"),
+    warnings.length ? folded(`stored-${key}-${asset}`, "Details", warningList(warnings)) : null,
+  ];
+}
+
 function exportRule({ kind, is_unseen: isUnseen, own_writes: writes, review }) {
   return [
     el("div", {}, isUnseen && kind === "unlisted" ? "The step does not return a table, so it runs only if every input is a closed (allowlisted) export." : KINDS[kind]),
@@ -100,19 +109,20 @@ function exportRule({ kind, is_unseen: isUnseen, own_writes: writes, review }) {
 }
 
 /** Each state with its columns. The names beyond the first are folded, so that none is hidden. */
-function exportColumns({ asset, coalition, columns: byState }) {
+function exportColumns({ asset, coalition, columns: byState, warnings }) {
   const lines = Object.keys(STATES).filter((state) => byState[state]).map((state) => {
     const [first, rest] = [byState[state].slice(0, NAMED_MAX), byState[state].slice(NAMED_MAX)];
-    const label = ["undecided", "kept_personal"].includes(state) ? badge("marked", STATES[state]) : el("b", {}, STATES[state]);
+    const isUnconfirmed = warnings.length > 0 && ["withheld", "replaced"].includes(state);
+    const label = isUnconfirmed ? badge("marked", `to be ${STATES[state]}, but may be stored`) : ["undecided", "kept_personal"].includes(state) ? badge("marked", STATES[state]) : el("b", {}, STATES[state]);
     return el("div", {}, label, " ", row(first.map(codeName)), rest.length ? folded(`export-${coalition}-${asset}-${state}`, `${rest.length} more`, row(rest.map(codeName))) : null);
   });
   return lines.length ? lines : el("span", { class: "quiet" }, "unknown");
 }
 
-function health({ coalitions, audit_mode: patterns }) {
-  const problems = [...new Map(coalitions.flatMap((each) => each.problems).map((problem) => [problem.sentence, problem])).values()];
+function health({ coalitions, audit_mode: patterns, stored_data_problems: storedDataProblems }) {
+  const problems = [...new Map([...coalitions.flatMap((each) => each.problems), ...storedDataProblems].map((problem) => [problem.sentence, problem])).values()];
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, `${withPeriod(problem.sentence)} `, problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " Your node is voting and has detected no problems with itself or its partners."),
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, withCode(withPeriod(problem.sentence)), " ", problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " Your node is voting and has detected no problems with itself or its partners."),
     patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". Run ", command("comity audit-mode report"), " to see what the rules would do, or ", command("comity audit-mode end ASSET"), " to enforce them.") : null,
     el("p", { class: "quiet" }, "To check the node's keys and settings as well, run ", el("code", {}, "comity node doctor"), "."),
   ];

@@ -6,6 +6,7 @@ import { command } from "./commands.js";
 import { codeName, el, facts, folded, id, list, time } from "./dom.js";
 import { made, sentence, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
+import { storedDataCard } from "./stored.js";
 import { usesOf } from "./uses.js";
 import { badge, because, rules, slots, stands, term, terms, vote, ways, wrong } from "./words.js";
 
@@ -71,6 +72,7 @@ export async function why(name, state, ask) {
         said.actuation ? el("a", { class: "button", href: `#/lineage/${said.actuation}`, id: "to-lineage" }, "View lineage") : null,
         said.what === "asset" ? [" ", el("a", { class: "button", href: usesOf(said.partition ? `${said.name}@${said.partition}` : said.name), id: "to-uses" }, "View uses")] : null,
       ),
+      storedDataCard(said),
       marks(said.marks),
       said.wrong ? wrong(said.wrong, "asked") : null,
       said.refused.map((row, i) => stoppedCard(row, said, i)),

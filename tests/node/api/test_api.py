@@ -141,6 +141,7 @@ READER = [
     for path in (
         "/metrics",
         "/v1/status",
+        "/v1/stored-data",
         "/v1/coalition",
         "/v1/memberships",
         "/v1/shares",

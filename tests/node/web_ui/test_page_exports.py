@@ -7,6 +7,8 @@ import pytest
 from accessibility import PHONE_SCREENS, find_accessibility_violations
 from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
 from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.client.stored_data_schemas import InspectionResult
 from comity.protocol.bodies.governance import AssetRule, Export
 from in_process_nodes import create_coalition, run_connected_nodes
 from memory_coalition import NORTH, build_policy_body
@@ -38,16 +40,61 @@ async def test_overview_shows_state_of_each_export_column(place, screen):
 
         def rows(page):
             navigate_to(page, "Overview")
-            page.locator("#exports summary").click()
+            page.locator("#exports summary").first.click()
             assert "Written as an export" in page.inner_text("#left")
             return [" ".join(text.split()) for text in page.locator("#exports tbody tr").all_inner_texts()]
 
         closed, opened = await screen.run_in_first_tab(rows)
         assert f"needs review {HOSTILE} exported measure_00, " in closed
-        assert closed.endswith("and measure_11 replaced email withheld notes")
+        assert "and measure_11 to be replaced, but may be stored email" in closed
+        assert "to be withheld, but may be stored notes no record" in closed
         assert "comity policy review" in closed
         assert "Open export" in opened
         assert "to_csv in job.py:7" in opened
+        assert screen.errors == []
+        assert (
+            await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS))
+            == []
+        )
+
+
+async def test_column_is_called_withheld_only_while_nothing_contradicts_the_record(place, screen):
+    entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("days",), withheld=("name",))),)
+    homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
+    enable_web_ui(homes[NORTH])
+    async with run_connected_nodes(homes) as houses:
+        node = houses[NORTH]
+        await publish_automation_credential(node)
+        await node.call_api(
+            lambda client: client.report_returned_columns(ReturnedColumns("closed", ["days", "name"]))
+        )
+        await materialize_output(
+            node, await submit_step(node, build_step_request("closed", purpose="care")), b"rows"
+        )
+        version = (await node.call_api(lambda client: client.get_explanation("closed"), "reader"))[
+            "actuation"
+        ]
+        await log_in(screen, node, "reader")
+
+        def read_export_row(page):
+            navigate_to(page, "Overview")
+            page.reload()
+            return " ".join(page.locator("#exports tbody tr").inner_text().split())
+
+        def read_why_card(page):
+            page.evaluate("location.hash = '#/why/closed'")
+            return page.inner_text("#stored-data")
+
+        assert (await screen.run_in_first_tab(read_export_row)).endswith("days withheld name not inspected")
+        result = InspectionResult("closed", "violates", "", version, HOSTILE, ["list filters"], ["name"])
+        await node.call_api(lambda client: StoredDataClient(client, "").report_inspections([result]))
+        assert (
+            "to be withheld, but may be stored name violates the current policy"
+            in await screen.run_in_first_tab(read_export_row)
+        )
+        card = await screen.run_in_first_tab(read_why_card)
+        assert "violates the current policy less than a minute ago" in card
+        assert "<img src=x" in card
         assert screen.errors == []
         assert (
             await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS))

@@ -1,0 +1,60 @@
+"""Prints the gaps, inspection results, and warnings about stored data for `comity why` and `comity lineage`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.inspections import describe_worst_partition, format_age
+from comity.node.messages.version_states import OVERWRITTEN_MESSAGE, describe_audit_mode_sources
+
+if TYPE_CHECKING:
+    from comity.node.client.explanation_responses import WhyResponse
+    from comity.node.client.version_responses import Lineage
+
+_CAVEATS: Final = {
+    "inspection_failed": "Warning: the latest inspection of the stored data failed.",
+    "gap": "Warning: the stored data may have been overwritten since then.",
+    "stricter_rules": "Warning: the stored data may not comply with the current policy.",
+    "not_inspected": "Warning: the stored rows have not been inspected.",
+}
+"""The sentence that qualifies the summary line of `comity why`, for each warning code, most serious first."""
+
+
+def format_summary_caveat(explanations: Iterable[WhyResponse]) -> str:
+    """Return the caveat to append to a summary line, so that the line is not read as a claim about the stored data."""
+    codes: set[str] = {
+        warning["code"]
+        for explanation in explanations
+        for warning in explanation.get("warnings", ())
+        # The summary of an asset in audit mode already says that its writes aren't recorded.
+        if not (explanation["observed"] and warning["code"] == "gap")
+    }
+    return next((f" {caveat}" for code, caveat in _CAVEATS.items() if code in codes), "")
+
+
+def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:
+    """Yield each warning and gap of a version, with its advice."""
+    entries = (*response.get("warnings", ()), *response.get("gaps", ()))
+    yield from dict.fromkeys(f"{entry['message']} {entry['advice']}" for entry in entries)
+    if "gaps" not in response and response.get("may_be_overwritten"):
+        yield OVERWRITTEN_MESSAGE
+    # The node doesn't know whether a version from an earlier release is a view, so it may find no gap for the sources.
+    if not response.get("may_be_overwritten") and (sources := response.get("audit_mode_sources")):
+        yield describe_audit_mode_sources(sources)
+
+
+def iter_inspection_lines(explanation: WhyResponse) -> Iterator[str]:
+    """Yield the latest inspection result, unless a warning has it, and the worst result among all partitions."""
+    result, overall, now = (
+        explanation.get("inspection"),
+        explanation.get("asset_inspection"),
+        explanation["now"],
+    )
+    if result and not any(w["code"] == "inspection_failed" for w in explanation.get("warnings", ())):
+        yield f"Inspected {format_age(result['at'], now)}: {result['label']}."
+    if result and result["unchecked"]:
+        yield f"The inspection did not check: {', '.join(map(quote_if_needed, result['unchecked']))}."
+    if overall and sum(overall["partitions"].values()) > bool(result) and overall["worst"]["partition"]:
+        yield describe_worst_partition(overall, now)

@@ -1,0 +1,371 @@
+"""Builds the warnings that stored data may differ from its record or from the policy, and summarizes them.
+
+`comity why`, the web UI, the export review, the doctor, and steps' logs get these warnings from here, so that none of
+them calls a column withheld without the same caveat. Nothing is decided from them. These functions run on the worker
+thread, and the generators yield between batches so that votes don't wait.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from comity.node.client.expiry_schemas import HealthProblem
+from comity.node.client.export_schemas import ExportsResponse
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.step_schemas import InputSpec
+from comity.node.client.stored_data_responses import (
+    GapEntry,
+    InspectionEntry,
+    StoredDataStatus,
+    StoredDataWarning,
+    WarningCode,
+)
+from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS, RecordGap
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.exports import get_export_kind
+from comity.node.derived_state.inspections import (
+    STATUSES_BY_RANK,
+    find_asset_inspection,
+    find_inspection,
+    is_asset_retired,
+    summarize_inspections,
+)
+from comity.node.derived_state.record_gaps import Version, find_record_gaps, list_latest_versions
+from comity.node.derived_state.stricter_rules import explain_stricter_rules
+from comity.node.derived_state.versions import is_adopted
+from comity.node.messages.escaping import quote_for_shell, quote_if_needed
+from comity.node.messages.inspections import describe_findings, format_age
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_domain_assets
+from comity.node.views.exports import list_exports
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
+from comity.protocol.serialization.name_escaping import AssetName
+
+EXPORT_PARTITIONS_MAX: Final = 400
+"""The number of an export's partitions that a summary checks, which covers a year of daily partitions. The oldest
+versions are checked, because they are the first to be affected by audit mode, a restore, or a stricter policy.
+"""
+ASSET_PARTITIONS_MAX: Final = 10
+"""The same limit for an asset that isn't an export."""
+STEP_INPUTS_MAX: Final = 100
+"""The number of a step's input partitions that are checked in detail, so that the step's request stays quick."""
+VERSIONS_PER_BATCH: Final = 10
+"""The number of an asset's versions that are checked before yielding, which takes about a hundredth of a second."""
+
+
+# One partition
+
+
+def convert_gaps_to_entries(gaps: Iterable[RecordGap]) -> list[GapEntry]:
+    return [
+        {
+            "kind": gap.kind,
+            "asset": gap.asset,
+            "is_blocking": gap.is_blocking,
+            "message": gap.message,
+            "advice": gap.advice,
+        }
+        for gap in gaps
+    ]
+
+
+def is_export(core: CoalitionCore, asset: str) -> bool:
+    """Check whether one of this organization's assets is an export in any of the node's coalitions."""
+    if core.record_set.epoch.find_asset_writer(asset) != core.identity.member:
+        return False
+    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
+    return any(governance and get_export_kind(governance, asset) for governance in policies)
+
+
+def list_partition_warnings(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> list[StoredDataWarning]:
+    """Return every warning about one partition's stored data, most serious first."""
+    versions, result = (
+        list_latest_versions(core, asset, partition, realm),
+        find_inspection(core, asset, partition, realm),
+    )
+    warnings = _warn_if_failed(core, asset, result)
+    if versions:
+        return [
+            *warnings,
+            *_iter_version_warnings(versions, is_exported=is_export(core, asset), checks_policy=True),
+        ]
+    return (
+        [*warnings, _build_no_record_warning(core, asset, partition)] if is_export(core, asset) else warnings
+    )
+
+
+def _iter_version_warnings(
+    versions: Sequence[tuple[CoalitionCore, Version]], *, is_exported: bool, checks_policy: bool
+) -> Iterator[StoredDataWarning]:
+    """Yield the warnings about a latest version, given its record in each coalition. Failed inspections are omitted."""
+    core, version = versions[0]
+    asset, partition = version.body.asset, version.body.partition
+    if version.member != core.identity.member:
+        return
+    for gap in find_record_gaps(core, version, only_blocking=True):
+        yield _build_warning("gap", asset, partition, gap.message, gap.advice)
+    active = core.coalitions.list_active_cores() if checks_policy else ()
+    reasons = (
+        explain_stricter_rules(coalition, record)
+        for coalition, record in versions
+        if coalition in active and coalition.record_set.get_governance() is not None
+    )
+    if reason := next(filter(None, reasons), ""):
+        label = _format_label(core, asset, partition)
+        message = f"The stored data of {label} may not comply with the current policy: {reason}."
+        yield _build_warning("stricter_rules", asset, partition, message, f"Materialize {label} again.")
+    if is_exported:
+        yield from _warn_if_not_inspected(core, version)
+
+
+def _warn_if_not_inspected(core: CoalitionCore, version: Version) -> list[StoredDataWarning]:
+    """Warn about an adopted version without a result. Since 0.7.0, `comity adopt` reports one for what it adopts."""
+    asset, partition = version.body.asset, version.body.partition
+    if not is_adopted(core, version.body) or find_inspection(core, asset, partition, version.header.realm):
+        return []
+    message = (
+        f"The export {_format_label(core, asset, partition)} was adopted and has not been inspected. Before Comity"
+        " 0.7.0, adoption didn't check the stored rows, so they may contain data that the policy withholds."
+    )
+    advice = f"To check them, run `{_format_inspect_command(core, asset)}` in the project's directory."
+    return [_build_warning("not_inspected", asset, partition, message, advice)]
+
+
+def _warn_if_failed(
+    core: CoalitionCore, asset: str, result: InspectionEntry | None
+) -> list[StoredDataWarning]:
+    if result is None or result["status"] not in FAILED_INSPECTIONS:
+        return []
+    label = _format_label(core, asset, result["partition"])
+    message = (
+        f"The latest inspection of {label} failed {format_age(result['at'], core.clock.now())}:"
+        f" {result['label']}.{describe_findings(result)}"
+    )
+    fix = (
+        "Make the data readable"
+        if result["status"] == "unreadable"
+        else f"Materialize {label} again, or fix the data"
+    )
+    advice = f"{fix} and rerun `{_format_inspect_command(core, asset)}`."
+    return [_build_warning("inspection_failed", asset, result["partition"], message, advice)]
+
+
+def _build_no_record_warning(core: CoalitionCore, asset: str, partition: str) -> StoredDataWarning:
+    message = (
+        f"The export {_format_label(core, asset, partition)} has no record. If it was written in audit mode or before"
+        " it was governed, nothing was withheld from the stored data."
+    )
+    advice = f"To check any stored data, run `{_format_inspect_command(core, asset)}`."
+    return _build_warning("no_record", asset, partition, message, advice)
+
+
+def _build_warning(
+    code: WarningCode, asset: str, partition: str, message: str, advice: str
+) -> StoredDataWarning:
+    return {"code": code, "asset": asset, "partition": partition, "message": message, "advice": advice}
+
+
+def _format_label(core: CoalitionCore, asset: str, partition: str) -> str:
+    name = format_local_asset_name(core, asset)
+    return f"{name} (partition {quote_if_needed(partition)})" if partition else name
+
+
+def _format_inspect_command(core: CoalitionCore, asset: str) -> str:
+    return f"comity inspect {quote_for_shell(format_local_asset_name(core, asset))}"
+
+
+# A step's inputs
+
+
+def list_input_warnings(core: CoalitionCore, inputs: Sequence[InputSpec], realm: str) -> list[str]:
+    """Warn a step, such as an upload, about inputs that violate the policy or are uninspected adopted exports.
+
+    The warnings don't quote the inspection's findings, because a worker can list inputs that it may not read.
+    """
+    partitions = defaultdict[str, list[str]](list)
+    for entry in inputs[:INTENT_PARTITIONS_MAX]:
+        partitions[entry.asset].append(entry.partition)
+    warnings: list[str] = []
+    for name, keys in partitions.items():
+        asset = resolve_asset_id(core, name)
+        if violation := _describe_violating_input(core, asset, keys, realm):
+            warnings.append(violation)
+        elif is_export(core, asset):
+            versions = (
+                pair
+                for key in keys[:STEP_INPUTS_MAX]
+                for pair in list_latest_versions(core, asset, key, realm)[:1]
+            )
+            if found := next(
+                (warning for pair in versions for warning in _warn_if_not_inspected(*pair)), None
+            ):
+                warnings.append(f"{found['message']} {found['advice']}")
+    return warnings
+
+
+def _describe_violating_input(core: CoalitionCore, asset: str, partitions: Sequence[str], realm: str) -> str:
+    for coalition in core.coalitions.list_active_cores():
+        inspection = find_asset_inspection(coalition, asset, realm)
+        if inspection is None or inspection["worst"]["status"] != "violates":
+            continue
+        worst = inspection["worst"]["partition"]
+        for partition in [worst] * (worst in partitions) + list(partitions[:STEP_INPUTS_MAX]):
+            result = find_inspection(coalition, asset, partition, realm)
+            if result is not None and result["status"] == "violates":
+                return (
+                    f"This step reads {_format_label(core, asset, partition)}, which violated the policy when it was"
+                    f" inspected {format_age(result['at'], core.clock.now())}. For details, run"
+                    f" `{_format_inspect_command(core, asset)}`."
+                )
+    return ""
+
+
+# Whole assets
+
+
+@dataclass(slots=True)
+class StoredDataScan:
+    """Collects the warnings about a coalition's assets in the default environment, one for each asset and code.
+
+    Attributes:
+        warnings: The warnings about each scanned asset, by asset ID.
+        versions_checked: The number of versions that were checked, which determines how long the scan took.
+        partly_checked: The number of assets with more partitions than were checked.
+    """
+
+    core: CoalitionCore
+    warnings: dict[str, list[StoredDataWarning]] = field(default_factory=dict[str, list[StoredDataWarning]])
+    versions_checked: int = 0
+    partly_checked: int = 0
+
+    def scan_all_assets(self, *, checks_policy: bool) -> Generator[None, None, None]:
+        """Scan each of this organization's assets that has a record. `checks_policy` applies only to exports."""
+        core, realm = self.core, get_default_environment(self.core)
+        member = core.record_set.epoch.members.get(core.identity.member)
+        for domain in member.namespaces if member is not None else ():
+            for name in iter_domain_assets(core.store, build_head_name(domain, realm), core.coalition):
+                asset = name.removeprefix(build_head_name("", realm))
+                yield from self._scan(
+                    asset, realm, is_exported=is_export(core, asset), checks_policy=checks_policy
+                )
+
+    def scan_export(self, asset: str) -> Generator[None, None, list[StoredDataWarning]]:
+        """Return the warnings about an asset that is or looks like an export, scanning it unless that was done."""
+        if asset not in self.warnings:
+            yield from self._scan(
+                asset, get_default_environment(self.core), is_exported=True, checks_policy=True
+            )
+        return self.warnings[asset]
+
+    def _scan(
+        self, asset: str, realm: str, *, is_exported: bool, checks_policy: bool
+    ) -> Generator[None, None, None]:
+        core, limit = self.core, EXPORT_PARTITIONS_MAX if is_exported else ASSET_PARTITIONS_MAX
+        heads = core.store.list_heads(build_head_name(asset, realm), coalition=core.coalition)
+        if len(heads) > limit:
+            self.partly_checked += 1
+            heads.sort(key=lambda head: core.store.get_row_number(head.actuation))
+        inspection = find_asset_inspection(core, asset, realm)
+        found = {
+            w["code"]: w for w in _warn_if_failed(core, asset, inspection["worst"] if inspection else None)
+        }
+        has_record = False
+        for head in heads[:limit]:
+            if versions := list_latest_versions(core, asset, head.partition, realm):
+                has_record = True
+                checks = is_exported and checks_policy and "stricter_rules" not in found
+                for warning in _iter_version_warnings(
+                    versions, is_exported=is_exported, checks_policy=checks
+                ):
+                    found.setdefault(warning["code"], warning)
+            self.versions_checked += 1
+            if self.versions_checked % VERSIONS_PER_BATCH == 0:
+                yield
+        if is_exported and not has_record:
+            found["no_record"] = _build_no_record_warning(core, asset, "")
+        self.warnings[asset] = list(found.values())
+
+    def list_problems(self) -> list[HealthProblem]:
+        """Summarize the blocking gaps and the uninspected adopted exports as health problems.
+
+        Assets that are retired or still in audit mode are left out, because nobody relies on their records.
+        """
+        core, audit_mode = self.core, self.core.read_audit_mode()
+        by_code = defaultdict[str, list[StoredDataWarning]](list)
+        for asset, warnings in self.warnings.items():
+            if warnings and not audit_mode.covers(asset) and not is_asset_retired(core, asset):
+                for warning in warnings:
+                    by_code[warning["code"]].append(warning)
+        problems: list[HealthProblem] = []
+        if gaps := by_code["gap"]:
+            others = _format_names(core, (gap["asset"] for gap in gaps[1:]))
+            sentence = f"{gaps[0]['message']} {gaps[0]['advice']}" + (
+                f" The records of these assets may be out of date too: {others}." if others else ""
+            )
+            problems.append(_build_problem("stored_data", sentence, _format_why_command(gaps[0])))
+        if adopted := [warning["asset"] for warning in by_code["not_inspected"]]:
+            sentence = (
+                "These exports were adopted and have not been inspected, so they may contain data that the policy"
+                f" withholds: {_format_names(core, adopted)}. Inspect each one from its project's directory."
+            )
+            problems.append(
+                _build_problem("stored_data", sentence, _format_inspect_command(core, adopted[0]))
+            )
+        return problems
+
+
+def collect_stored_data_status(core: CoalitionCore) -> Iterator[StoredDataStatus | None]:
+    """Summarize inspections and gaps for the doctor, yielding `None` between batches and finally the result."""
+    scan = StoredDataScan(core)
+    yield from scan.scan_all_assets(checks_policy=False)
+    summary = summarize_inspections(core)
+    yield {
+        "inspected": summary.count_by_status(),
+        "inspected_at": summary.newest_at,
+        "problems": scan.list_problems(),
+        "partly_checked": scan.partly_checked,
+        "now": core.clock.now(),
+    }
+
+
+def collect_exports_with_warnings(core: CoalitionCore) -> Iterator[ExportsResponse | None]:
+    """List the exports with their warnings, yielding `None` between batches and finally the result."""
+    response, scan = list_exports(core), StoredDataScan(core)
+    for export in response.exports:
+        yield from scan.scan_export(export.asset)
+    yield replace(
+        response,
+        exports=[replace(export, warnings=scan.warnings[export.asset]) for export in response.exports],
+    )
+
+
+def iter_inspection_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
+    """Yield one health problem for each failed inspection status, worst first. This reads no records."""
+    statuses = summarize_inspections(core).statuses
+    for failure in (status for status in reversed(STATUSES_BY_RANK) if status in FAILED_INSPECTIONS):
+        if assets := [asset for asset, status in statuses.items() if status == failure]:
+            sentence = (
+                f'The latest inspection result of these assets is "{INSPECTION_LABELS[failure]}":'
+                f" {_format_names(core, assets)}."
+            )
+            yield _build_problem("inspection", sentence, _format_inspect_command(core, assets[0]))
+
+
+def _format_names(core: CoalitionCore, assets: Iterable[str]) -> str:
+    return format_truncated_list([format_local_asset_name(core, asset) for asset in assets])
+
+
+def _format_why_command(warning: StoredDataWarning) -> str:
+    partition = f"@{warning['partition']}" if warning["partition"] else ""
+    return f"comity why {quote_for_shell(AssetName.from_id(warning['asset']).path + partition)}"
+
+
+def _build_problem(check: str, sentence: str, command: str) -> HealthProblem:
+    return {"check": check, "verdict": "warning", "about": "", "sentence": sentence, "command": command}
