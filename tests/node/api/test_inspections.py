@@ -31,7 +31,7 @@ async def start(node: InProcessNode, asset: str, run: str) -> str:
 
 
 async def report(node: InProcessNode, *results: InspectionResult) -> list[PartitionName]:
-    return await node.call_api(lambda client: StoredDataClient(client, "").report_inspections(results))
+    return await node.call_api(lambda client: StoredDataClient(client).report_inspections(results))
 
 
 async def test_ignores_results_that_overlap_a_write(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,10 +63,10 @@ async def test_worker_reports_only_within_its_scope(place: Path) -> None:
         client = NodeClient.from_worker_access(await host.issue("etl", "plain/a", "scratch"))
 
         async def report_as_worker(result: InspectionResult, realm: str = "") -> object:
+            reporter = StoredDataClient(client)
+            reporter.realm = realm
             try:
-                return await trio.to_thread.run_sync(
-                    StoredDataClient(client, realm).report_inspections, [result]
-                )
+                return await trio.to_thread.run_sync(reporter.report_inspections, [result])
             except NodeError as exc:
                 return exc.code
 

@@ -58,7 +58,7 @@ async def write(node, asset, run_id, **changes):
 
 
 async def report(node, *results):
-    assert await node.call_api(lambda client: StoredDataClient(client, "").report_inspections(results)) == []
+    assert await node.call_api(lambda client: StoredDataClient(client).report_inspections(results)) == []
 
 
 async def collect_warning_codes(node):

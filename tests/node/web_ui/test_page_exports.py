@@ -87,7 +87,7 @@ async def test_column_is_called_withheld_only_while_nothing_contradicts_the_reco
 
         assert (await screen.run_in_first_tab(read_export_row)).endswith("days withheld name not inspected")
         result = InspectionResult("closed", "violates", "", version, HOSTILE, ["list filters"], ["name"])
-        await node.call_api(lambda client: StoredDataClient(client, "").report_inspections([result]))
+        await node.call_api(lambda client: StoredDataClient(client).report_inspections([result]))
         assert (
             "to be withheld, but may be stored name violates the current policy"
             in await screen.run_in_first_tab(read_export_row)
