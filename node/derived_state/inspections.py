@@ -37,7 +37,7 @@ UNRECORDED_RESULT_LIFETIME_S: Final = 8 * DAY_S
 inspection renews the result in time.
 """
 RESULTS_PER_CACHED_SECOND: Final = 1_000
-"""A summary is reused for one second per this many results, so that counting takes under 1% of a large node's time."""
+"""A summary is reused for one second per this many results, so that counting takes about 1% of a large node's time."""
 
 
 @dataclass(frozen=True, slots=True)

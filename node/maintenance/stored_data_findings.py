@@ -19,7 +19,7 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.messages.inspections import format_age
 
 SCAN_TIMEOUT_S: Final = 120.0
-"""How long the node may take to check its latest records. It checks about a thousand per second."""
+"""How long the node may take to check its latest records. It checks about 1,000 versions per second."""
 
 
 def check_stored_data(context: DoctorContext) -> Iterator[DoctorFinding]:

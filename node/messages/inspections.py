@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client.problems import format_truncated_list
 from comity.node.messages.escaping import quote_if_needed
 
 if TYPE_CHECKING:
@@ -26,8 +25,12 @@ def describe_findings(result: InspectionEntry) -> str:
 
     The reason comes from a pipeline, so it is quoted to keep it apart from the node's own statements.
     """
-    reason = f" Reported reason: {quote_if_needed(result['reason'])}." if result["reason"] else ""
-    columns = format_truncated_list([*map(quote_if_needed, result["columns"])])
+    reason = (
+        f" Reported reason: {quote_if_needed(result['reason'].removesuffix('.'))}."
+        if result["reason"]
+        else ""
+    )
+    columns = ", ".join(map(quote_if_needed, result["columns"]))
     return reason + (f" Stored columns that the policy withholds: {columns}." if columns else "")
 
 

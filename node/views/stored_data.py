@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.export_schemas import ExportsResponse
-from comity.node.client.problems import format_truncated_list
+from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import InputSpec
 from comity.node.client.stored_data_responses import (
     GapEntry,
@@ -305,7 +305,7 @@ class StoredDataScan:
                     by_code[warning["code"]].append(warning)
         problems: list[HealthProblem] = []
         if gaps := by_code["gap"]:
-            others = _format_names(core, (gap["asset"] for gap in gaps[1:]))
+            others = _format_names(core, [gap["asset"] for gap in gaps[1:]])
             sentence = f"{gaps[0]['message']} {gaps[0]['advice']}" + (
                 f" The records of these assets may be out of date too: {others}." if others else ""
             )
@@ -358,8 +358,9 @@ def iter_inspection_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
             yield _build_problem("inspection", sentence, _format_inspect_command(core, assets[0]))
 
 
-def _format_names(core: CoalitionCore, assets: Iterable[str]) -> str:
-    return format_truncated_list([format_local_asset_name(core, asset) for asset in assets])
+def _format_names(core: CoalitionCore, assets: Sequence[str]) -> str:
+    names = [format_local_asset_name(core, asset) for asset in assets[:LISTED_NAMES_MAX]]
+    return ", ".join(names) + (f", and {len(assets) - len(names)} more" if len(assets) > len(names) else "")
 
 
 def _format_why_command(warning: StoredDataWarning) -> str:
