@@ -123,11 +123,9 @@ def find_misspelled_columns(source: PolicySource, known: Iterable[KnownColumns])
             )
     everywhere = _ColumnMatcher([columns for group in by_entry.values() for columns in group])
     for name, table in policy.column_classes.items():
-        lists = {(name, kind): table[kind] for kind in table} if isinstance(table, dict) else {(name,): table}
-        for key, names in lists.items():
-            typos += (
-                (("column_classes", *key), *typo) for typo in everywhere.iter_typos(names, is_class_list=True)
-            )
+        for kind, listed in table.items() if isinstance(table, dict) else [("", table)]:
+            key: KeyPath = ("column_classes", name, kind) if kind else ("column_classes", name)
+            typos += ((key, *typo) for typo in everywhere.iter_typos(listed, is_class_list=True))
     for position, purpose in enumerate(policy.purposes):
         typos += (
             (("purposes", position, "columns"), *typo) for typo in everywhere.iter_typos(purpose.columns)
