@@ -10,15 +10,9 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final
 
-from comity.node.client.launch_schemas import AbandonRunRequest, LaunchRequest
+from comity.node.api.scope_targets import IntentTarget, RunTarget, ScopeTarget
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.step_schemas import (
-    DiscardRequest,
-    FailureRequest,
-    MaterializationRequest,
-    ReadRequest,
-    StartRequest,
-)
+from comity.node.client.step_schemas import MaterializationRequest
 from comity.node.client.workload_schemas import parse_workload_name
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import (
@@ -64,24 +58,31 @@ def require_workload_access(core: CoalitionCore, workload: str, target: object) 
     Args:
         workload: The name of the calling workload, or an empty string for any other caller.
         target: The request body, or the ID of the intent or pooled query.
+
+    Raises:
+        `TypeError`: if `scope_targets.py` doesn't list the target's type.
     """
+    if not isinstance(target, ScopeTarget):
+        raise TypeError(f"{type(target).__name__} is not listed in node/api/scope_targets.py")
     if not workload and not any(map(has_workload_credentials, core.coalitions)):
         return
-    if isinstance(target, LaunchRequest | AbandonRunRequest | HeldRun):
+    if isinstance(target, RunTarget):
         run = target if isinstance(target, HeldRun) else find_held_run(core, target.run)
         if run is not None and run.workload not in ("", workload):
             raise RequestRefusedError(
                 "outside_of_token", f"The run {run.run} belongs to the trusted workload {run.workload}."
             )
         return
-    is_own_work = False
+    owners: set[str] = set()
     for coalition, record_id in product(core.coalitions, set(_iter_intent_ids(target))):
         record = coalition.record_set.get(record_id)
         if record is None or not isinstance(record.body, Intent | PooledQuery):
             continue
-        if credential := coalition.record_set.get(record.body.credential, Credential):
+        credential = coalition.record_set.get(record.body.credential, Credential)
+        if credential is not None:
             require_credential_owner(credential.body, workload, record.header.key)
-            is_own_work = parse_workload_name(credential.body.subject) == workload
+        owners.add(parse_workload_name(credential.body.subject) if credential is not None else "")
+    is_own_work = owners == {workload}
     # The permit decides whether the workload's own steps may finish. Anything else ends when its credentials do.
     if (
         workload
@@ -91,14 +92,11 @@ def require_workload_access(core: CoalitionCore, workload: str, target: object) 
         raise build_workload_credential_error(core, workload)
 
 
-def _iter_intent_ids(target: object) -> Iterator[bytes]:
+def _iter_intent_ids(target: ScopeTarget) -> Iterator[bytes]:
     """Yield the existing intents that a request would use."""
-    match target:
-        case bytes():
-            yield target
-        case MaterializationRequest():
-            yield from (parse_hex_id(request.intent, "intent") for request in (target, *target.also))
-        case StartRequest() | DiscardRequest() | FailureRequest() | ReadRequest() if target.intent:
-            yield parse_hex_id(target.intent, "intent")
-        case _:
-            return
+    if isinstance(target, bytes):
+        yield target
+    elif isinstance(target, MaterializationRequest):
+        yield from (parse_hex_id(request.intent, "intent") for request in (target, *target.also))
+    elif isinstance(target, IntentTarget) and target.intent:
+        yield parse_hex_id(target.intent, "intent")

@@ -1,8 +1,10 @@
 """A trusted workload's credentials across coalitions, updates, renewals, revocations, and restores."""
 
+import base64
 import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,11 +12,12 @@ import pytest
 import study_coalitions
 from agents import update_node_config
 from comity.node.cli.operating import renew_workflow
-from comity.node.client import NodeError
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.maintenance import trusted_workloads
 from comity.protocol.errors import ConfigError
 from command_line import run_comity
+from organizations import DIGEST
 from ports import find_free_ports
 from shifted_clock import ShiftedClock
 from study_coalitions import (
@@ -194,6 +197,36 @@ def test_revoke_needs_no_key_keeps_versions_and_stops_warnings(harness, north, w
     assert "workload prod" not in run_doctor(north)
     assert len(north.comity("key", "renew", "--organization-key", key)["again"]) == 1
     assert north.comity(*shlex.split(command.replace("- < KEY_FILE", str(key)))[1:])["left"] == []
+
+
+def test_workload_without_credential_cannot_attach_another_intent_to_its_own(harness, north, workload):
+    client, key, file = workload.create_client(), harness.place / "dana.pem", harness.place / "ticket"
+    run_comity("key", "new", key)
+    terms = ("--subject", "operator/dana", "--class", "data-steward", "--action", "materialize")
+    holder = ("--kind", "person", "--public", key.with_suffix(".pub.json"), "--asset", "*/**")
+    person = north.comity("credential", "issue", *terms, *holder)["record"]
+
+    def start(asset, **changes):
+        intent = submit(north, workload, asset, **changes).intent
+        started = client.start_output(StartRequest(intent, asset)).start
+        return MaterializationRequest(intent, started, asset, DIGEST, 1, "text/csv")
+
+    def start_as_person(asset):
+        scope = ("--run", asset, "--job", "job", "--asset", asset, "--purpose", "study", "--out", file)
+        north.comity("ticket", "--key", key, "--credential", person, *scope, "--force")
+        return start(asset, run=asset, ticket=base64.b64encode(file.read_bytes()).decode())
+
+    # Intent IDs are random, so several pairs are needed to cover both orders.
+    own, others = start("own"), [start_as_person(f"other_{number}") for number in range(6)]
+    north.comity("credential", "revoke", get_credentials(north)["home"]["credential"])
+    for other in others:
+        with pytest.raises(NodeError) as mixed:
+            client.record_materialization(replace(own, also=[other]))
+        assert mixed.value.code == "credential_missing"
+    # The workload's own intent passes the scope check, and is refused because the revocation invalidates its permit.
+    with pytest.raises(NodeError) as alone:
+        client.record_materialization(own)
+    assert alone.value.code == "adverse_held"
 
 
 def test_default_and_workload_credentials_are_independent(north, workload, clock):
