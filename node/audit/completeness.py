@@ -27,7 +27,7 @@ from comity.node.audit.log_files import (
     read_record_headers,
     read_record_ids,
 )
-from comity.node.audit.log_verdict import LateRecord, LogSummary, LogVerdict
+from comity.node.audit.log_verdict import LateRecord, LogSummary, LogVerdict, SignedRestore
 from comity.node.audit.missing_rows import check_for_missing_rows
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.prunings import PruningTracker, filter_control_records
@@ -38,6 +38,7 @@ from comity.node.audit.store_gaps import LISTED_FINDINGS_MAX
 from comity.node.audit.timeline import ArrivalWindow, belongs_in_timeline, build_timeline
 from comity.node.audit.witnesses import add_witness_confirmation, check_witness_cosignatures
 from comity.node.store.history import StoredRecord
+from comity.protocol.bodies.control_changes import get_int_parameter
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import LATE_S, VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.identifiers import sha256
@@ -71,6 +72,13 @@ def compute_log_verdict(
     checker.verdict.coverage = msgspec.structs.replace(
         claimed, missing=missing[:LISTED_FINDINGS_MAX], missing_count=len(missing) + unlisted_count
     )
+    # A restore leaves a consistent log, so it can explain only the gaps that the node itself found in its store.
+    if claimed.missing_count:
+        checker.verdict.restores = [
+            restore
+            for restore in checker.verdict.signed_restores
+            if audit.question.since <= restore.restored and restore.backup < audit.question.before
+        ]
     return checker.verdict
 
 
@@ -156,6 +164,11 @@ class _LogChecker:
                 ended = [begin.body.parameters.get(name) for name in ("previous", "size", "root")]
                 if ended != [earlier.origin, earlier.size, earlier.root]:
                     self._add_finding(wording("finding.not_predecessor", origin=earlier.origin))
+        verdict.signed_restores = [
+            SignedRestore(control.id.hex(), get_int_parameter(control.body.parameters, "backup"), restored)
+            for control in filter_control_records(records, self._history)
+            if (restored := get_int_parameter(control.body.parameters, "restored"))
+        ]
         first = begins.get(verdict.logs[0].origin) if verdict.logs else None
         if first is not None and first.header.at >= self._before:
             verdict.add_doubt(

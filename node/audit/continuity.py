@@ -194,6 +194,11 @@ def _add_discontinuity_findings(
         add_finding(
             f"{text}. To identify the records that differ, compare two full reports instead of short ones."
         )
+        verdict.restores += [
+            restore
+            for restore in verdict.signed_restores
+            if restore.backup <= earlier.audit.made <= restore.restored and restore not in verdict.restores
+        ]
         return
     ids = (record for _, record in (read_record_ids(folder, manifest, log.origin) if later else ()))
     leaves = enumerate(read_record_ids(earlier.folder, earlier.manifest, log.origin))
@@ -246,7 +251,10 @@ def _explain_discontinuity(
     common_count: int,
     first: HeaderSummary | None,
 ) -> str:
-    """Explain, from the signed records, why two copies of a log differ after their first `common_count` entries."""
+    """Explain, from the signed records, why two copies of a log differ after their first `common_count` entries.
+
+    If the explanation is a restore, that restore is also added to `verdict.restores`.
+    """
     if new is not None and common_count < min(old.signed, new.signed):
         return "The node signed two conflicting histories: the checkpoints in the two reports contradict each other."
     begins = (
@@ -254,9 +262,15 @@ def _explain_discontinuity(
         for record in verdict.iter_observations("log_begins")
         if record.id not in earlier_verdict.records
     )
-    for parameters in (record.body.parameters for record in begins):
+    for record in begins:
+        parameters = record.body.parameters
         backup, restored = get_int_parameter(parameters, "backup"), get_int_parameter(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
+            verdict.restores += [
+                restore
+                for restore in verdict.signed_restores
+                if restore.record == record.id.hex() and restore not in verdict.restores
+            ]
             return (
                 f"A signed restore record explains the loss: at {format_utc_timestamp(restored)},"
                 " the node was restored to its state"

@@ -1,7 +1,7 @@
 """Defines the result of checking an audit report's log.
 
-The result supplies the `enforced`, `timeline`, and `log` keys of `--json` output. `comity.node.audit.completeness`
-computes it, and `comity.node.audit.headline` turns it into text.
+The result supplies the `enforced`, `timeline`, `restores`, and `log` keys of `--json` output.
+`comity.node.audit.completeness` computes it, and `comity.node.audit.headline` turns it into text.
 """
 
 from __future__ import annotations
@@ -67,6 +67,14 @@ class LateRecord(msgspec.Struct, frozen=True):
     own: bool
 
 
+class SignedRestore(msgspec.Struct, frozen=True):
+    """A restore from backup that the node reported in the signed record `record`. Both times are Unix timestamps."""
+
+    record: str
+    backup: int
+    restored: int
+
+
 class WitnessConfirmation(msgspec.Struct, kw_only=True):
     """The extent to which trusted witnesses confirm an audit report's period.
 
@@ -99,6 +107,8 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         gaps: reasons why the report's rows may be wrong even though the log is complete.
         remarks: notes that do not affect the headline.
         records: the records behind the report's timeline, including those outside the reporting period, in log order.
+        signed_restores: every restore that the node reported in `records`.
+        restores: the signed restores that could explain why records are missing. Empty unless records are missing.
         shows: what the report proves to be complete if no problems were found: its `rows`, its `records`, or only its
             record `ids`.
         unwitnessed: the number of records after the newest cosignature by a trusted witness.
@@ -115,6 +125,8 @@ class LogVerdict(msgspec.Struct, kw_only=True):
     records: dict[bytes, StoredRecord] = {}
     marks: list[LogTimestamp] = []
     epochs: list[Epoch] = []
+    signed_restores: list[SignedRestore] = []
+    restores: list[SignedRestore] = []
     logs: list[LogSummary] = []
     shows: Literal["rows", "records", "ids"] = "ids"
     witnesses: list[WitnessSummary] = []
@@ -182,7 +194,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         return self.words("summary.undoubted") + unwitnessed_note
 
     def to_json(self) -> dict[str, Any]:
-        """Return the `enforced`, `timeline`, and `log` keys of `--json` output."""
+        """Return the `enforced`, `timeline`, `restores`, and `log` keys of `--json` output."""
         fields = self.__struct_fields__
         log = {name: getattr(self, name) for name in fields[fields.index("logs") :]}
         log |= {
@@ -191,6 +203,11 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         }
         return dict(
             msgspec.to_builtins(
-                {"enforced": self.is_enforcement_proved, "timeline": self.timeline, "log": log}
+                {
+                    "enforced": self.is_enforcement_proved,
+                    "timeline": self.timeline,
+                    "restores": self.restores,
+                    "log": log,
+                }
             )
         )

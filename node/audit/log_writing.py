@@ -40,6 +40,7 @@ from comity.node.audit.statement import ReportStatement
 from comity.node.audit.store_gaps import check_own_record_gaps
 from comity.node.audit.timeline import belongs_in_timeline
 from comity.node.client.audit_client import CheckpointResponse
+from comity.node.node_dir.restore_history import read_restores
 from comity.node.store.history import StoredRecord, decode_header_summary
 from comity.node.store.period_scan import PeriodScan
 from comity.node.store.scan import StoreScan
@@ -115,7 +116,8 @@ class LogWriter:
                 " an earlier state. Stop the node and run `comity key renew --organization-key FILE`."
             )
         progress("checking for gaps in the node's own records", 0, 0)
-        check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range)
+        restores = read_restores(context.signing.home)
+        check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range, restores)
 
     def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
         """Write an audit report's `log` folder, and add a manifest of its files to the report's `statement.json`."""

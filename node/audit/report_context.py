@@ -25,7 +25,7 @@ from comity.node.client.audit_client import AuditClient, CheckpointResponse, Vot
 from comity.node.coalition.epoch_signing import find_node_certificate
 from comity.node.node_dir.keystore import derive_salt_key, load_seed
 from comity.node.node_dir.node_directory import NODE_KEY
-from comity.node.node_dir.restore_history import describe_restores
+from comity.node.node_dir.restore_history import describe_restores, read_restores
 from comity.node.signing.context import SigningContext, now
 from comity.node.store.history import HistoryReader, open_history
 from comity.protocol.errors import ConfigError
@@ -97,7 +97,8 @@ class ReportContext:
                     "problem": "the operator's node is not responding",
                 }
 
-        check_partner_votes(coverage, sorted(members[-1] - {own}), request_vote_page, since, before)
+        partners, restores = sorted(members[-1] - {own}), read_restores(self.signing.home)
+        check_partner_votes(coverage, partners, request_vote_page, since, before, restores)
 
     def sign_report(self, folder: Path, statement: FolderStatement) -> None:
         """Copy the coalition's roots file into a report's folder, and sign the folder with the node key.

@@ -5,15 +5,16 @@ Missing records are detected from gaps in the node's own sequence numbers and fr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORMAT, load_wording
 from comity.node.client.audit_client import MissingIntent, VoteComparisonResponse
+from comity.node.core.restored_credentials import RestoreEntry
 from comity.node.store.history import HistoryReader, StoredRecord
-from comity.protocol.limits import VOTE_REQUEST_PAST_S
+from comity.protocol.limits import INT_MAX, VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -78,7 +79,12 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
 
 
 def check_own_record_gaps(
-    coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range
+    coverage: StoreCoverage,
+    store: HistoryReader,
+    since: int,
+    pruned: int,
+    numbers: range,
+    restores: Sequence[RestoreEntry],
 ) -> None:
     """Detect records missing from a node's store, by finding gaps in the sequence numbers that the node signed.
 
@@ -97,7 +103,19 @@ def check_own_record_gaps(
             coverage.add_finding(
                 f"The store is missing {count} of the records that this node signed"
                 f" between {_describe_record(store, before)} and {_describe_record(store, after)}."
+                + _describe_overlapping_restore(restores, begin, end if after is not None else INT_MAX)
             )
+
+
+def _describe_overlapping_restore(restores: Sequence[RestoreEntry], first: int, last: int) -> str:
+    """Return a sentence to append to a finding if a restore could have lost a record dated from `first` to `last`."""
+    for restore in restores:
+        if 0 < restore.backup <= last and first <= restore.at:
+            return (
+                f" This may be because the node was restored at {format_utc_timestamp(restore.at)} to its state as"
+                f" of {format_utc_timestamp(restore.backup)}."
+            )
+    return ""
 
 
 def _describe_record(store: HistoryReader, record: StoredRecord | None) -> str:
@@ -112,7 +130,12 @@ def _describe_record(store: HistoryReader, record: StoredRecord | None) -> str:
 
 
 def check_partner_votes(
-    coverage: StoreCoverage, members: Collection[str], fetch_page: VotePageFetcher, since: int, before: int
+    coverage: StoreCoverage,
+    members: Collection[str],
+    fetch_page: VotePageFetcher,
+    since: int,
+    before: int,
+    restores: Sequence[RestoreEntry],
 ) -> None:
     """Add a finding for each intent that other members voted on during the period but that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
@@ -136,6 +159,7 @@ def check_partner_votes(
             f" {', '.join(map(unescape_asset_names, intent['assets']))} (purpose: {intent['purpose']})."
             f" Voted on by {', '.join(dict.fromkeys(voters))}."
             + (" This node may have been offline at the time." if intent["member"] in members else "")
+            + _describe_overlapping_restore(restores, intent["at"], intent["at"])
         )
 
 

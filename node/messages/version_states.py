@@ -19,6 +19,21 @@ DELETION_LIMITS_MESSAGE: Final = (
 )
 ADOPTION_MESSAGE: Final = "Comity recorded existing data and did not observe the write."
 OVERWRITTEN_MESSAGE: Final = "The data may since have been overwritten in audit mode."
+GENERATION_JUMP_MESSAGE: Final = (
+    "After a node is restored or copied, its generations (version numbers) continue from the Unix time, so that it"
+    " never reuses the number of a version whose record was lost."
+)
+_JUMPED_GENERATION_MIN: Final = 1_000_000_000
+"""The lowest generation that is assumed to derive from a Unix time. At one version a second, counting this far would
+take over 30 years.
+"""
+
+
+def describe_generation_jump(*generations: int) -> list[str]:
+    """Return a line that explains why a generation is so large, or no line if all `generations` are ordinary."""
+    if (highest := max(generations, default=0)) < _JUMPED_GENERATION_MIN:
+        return []
+    return [f"Generation {highest} is not a count of versions. {GENERATION_JUMP_MESSAGE}"]
 
 
 def format_version_state(name: str) -> str:

@@ -30,6 +30,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, print_output, show_lines
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.messages.escaping import quote_for_shell
+from comity.node.messages.version_states import GENERATION_JUMP_MESSAGE
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
@@ -201,6 +202,7 @@ def _restore_from_backup(
         )
         print_key_renewal(out, signing, renewed)
         _print_paused_items(out, signing, restore_state)
+        out.print(f"New asset versions will have ten-digit numbers. {GENERATION_JUMP_MESSAGE}")
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(

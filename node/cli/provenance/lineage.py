@@ -39,6 +39,7 @@ from comity.node.cli.terminal.output import Console, print_output, print_table, 
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.messages.version_states import (
+    describe_generation_jump,
     format_version_state,
 )
 from comity.node.messages.vouchers import describe_voucher
@@ -156,6 +157,8 @@ def _print_partitions(out: Console, listing: PartitionList) -> None:
         ),
         "",
     )
+    for line in describe_generation_jump(*(row["generation"] for row in listing["partitions"])):
+        out.print(line)
 
 
 def print_lineage(out: Console, lineage: Lineage) -> None:
@@ -204,6 +207,8 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
         )
     if lineage["left_out"]:
         out.print(f"Not shown: {format_count(lineage['left_out'], 'version')} further upstream.")
+    for line in describe_generation_jump(*(row["generation"] for row in near[:1])):
+        out.print(line)
 
 
 def _print_version_details(out: Console, version: LineageVersion, indent: str) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.formatting import format_count, format_time, shorten_id
 from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:
@@ -52,6 +52,9 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
     )
     sections = {
         **{answer.describe(): answer.reasons for answer in headline.answers},
+        "The signed records show a restore, which may be why records are missing:": _describe_restores(
+            verdict
+        ),
         "Findings:": [label_if_operator_claim(finding, audit) for finding in verdict.coverage.missing],
         "Period:": [period, *describe_filters(audit)],
         "Not covered:": list(describe_limitations(audit, verdict)),
@@ -69,6 +72,20 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
             out.print(
                 f"  ... and {len(lines) - PRINTED_FINDINGS_MAX} more. See the HTML page, or use --json."
             )
+
+
+def _describe_restores(verdict: LogVerdict) -> list[str]:
+    if not verdict.restores:
+        return []
+    return [
+        *(
+            f"At {format_time(restore.restored)}, the node was restored to its state as of"
+            f" {format_time(restore.backup)} (record {shorten_id(restore.record)})."
+            for restore in verdict.restores
+        ),
+        "A restore loses only the records from between those times. Compare them with the dates in the findings.",
+        "The restore doesn't explain any other finding, or prove that nothing else was removed.",
+    ]
 
 
 def print_coverage(

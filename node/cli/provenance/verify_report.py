@@ -205,7 +205,7 @@ def _convert_report_to_dict(checked_report: ReportCheckResult) -> dict[str, Any]
         "filter": dict(audit.question.list_filters()),
         "members_changed": [asdict(change) for change in checked_report.proof.report.members_changed],
         **convert_coverage_to_dict(verdict.coverage if verdict else audit.coverage),
-        **(verdict.to_json() if verdict else {"enforced": None, "timeline": [], "log": None}),
+        **(verdict.to_json() if verdict else {"enforced": None, "timeline": [], "restores": [], "log": None}),
     }
 
 
