@@ -20,7 +20,8 @@ from comity.dagster_bridge.introspection.step_facts import (
     list_output_partitions,
 )
 from comity.node.client import CheckRequest, NodeClient, NodeError
-from comity.protocol.serialization.name_escaping import AssetPartitionKey
+from comity.node.client.verification_withdrawals import format_withdraw_command
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, unescape_asset_names
 from comity.steps.lifecycle.errors import build_node_unavailable_error
 from comity.steps.tables.formats import build_unwritable_error
 
@@ -126,7 +127,7 @@ class CheckReporter:
     def _send_result(self, context: StepExecutionContext | None, request: CheckRequest) -> None:
         """Send a check result to the node. If the node can't record it, stop the step only if the check failed."""
         try:
-            self.client.record_check(replace(request, realm=self.realm))
+            response = self.client.record_check(replace(request, realm=self.realm))
         except NodeError as exc:
             if not request.passed:
                 what = f"Cannot record that check {request.check} failed for {request.asset}"
@@ -134,6 +135,16 @@ class CheckReporter:
             if context is not None:
                 # The run can continue, because a passed check doesn't block anything.
                 context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)
+            return
+        if context is not None:
+            for failure in response.remaining_failures:
+                context.log.warning(
+                    "Comity: Check %s passed, but its earlier failure still blocks %s. The node can't withdraw that"
+                    " failure, because it was signed with a different node key. To withdraw it, run: %s",
+                    request.check,
+                    unescape_asset_names(request.asset),
+                    format_withdraw_command(failure),
+                )
 
 
 def iter_check_evaluations(

@@ -782,6 +782,10 @@ class CheckResponse:
 
     observation: str
     counts: bool
+    remaining_failures: list[str] = field(default_factory=list[str])
+    """After a check passes, the IDs of its earlier failures that the node couldn't withdraw, because your organization
+    signed them with a different key. They stay in effect until they are withdrawn with the organization key.
+    """
 
 
 @dataclass(frozen=True, slots=True)

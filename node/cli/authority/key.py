@@ -216,7 +216,8 @@ def stolen(
         declare_option(
             "TIME",
             "Earliest time (UTC) at which the key may have been compromised, such as 2026-01-31 or"
-            " 2026-01-31T18:00:00.",
+            " 2026-01-31T18:00:00. The time is shown in warnings and audit reports. Versions that were written"
+            " before it are tainted too.",
         ),
     ] = "",
     days: NodeDaysOption = 365,
@@ -238,7 +239,8 @@ def stolen(
 def _parse_compromise_time(since: str) -> int:
     """Parse the `--since` time at which a key was compromised, and return it as a Unix timestamp.
 
-    A future time is rejected, because anything that the thief signed until then would remain valid.
+    The time doesn't limit which versions are tainted. A future time is rejected, because warnings and audit reports
+    would then imply that the key hasn't been compromised yet.
     """
     from comity.node.signing.context import now
 

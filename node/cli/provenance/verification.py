@@ -17,6 +17,7 @@ from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
+    SigningOptions,
     VersionArgument,
     VersionPartitionOption,
     declare_argument,
@@ -25,7 +26,7 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
 from comity.node.messages.escaping import quote_if_needed
-from comity.node.messages.version_states import format_version_state
+from comity.node.messages.version_states import describe_generation_jump, format_version_state
 from comity.node.os_utils.local_files import compute_digest_and_size
 from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
 from comity.protocol.errors import ConfigError
@@ -45,6 +46,8 @@ TABLE_MEDIA_TYPES: Final = (
     ENGINE_TABLE,
 )
 """The media types of outputs whose records contain a table digest instead of a file digest (docs/spec/table.md)."""
+REPORT_KINDS: Final = ("verification", "observation")
+"""The kinds of record that report on a version. The result of an asset check is an observation."""
 
 CheckOption = Annotated[
     list[str] | None,
@@ -205,6 +208,8 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
             format_version_state(version["state"]),
         )
         out.print(f"{slot}, generation {version['generation']}, {shorten_id(version['actuation'])}: {state}")
+        for line in describe_generation_jump(version["generation"]):
+            out.print(line)
         print_table(
             out,
             ("SUBJECT", "OUTCOME", "MEMBER", "TIME", "IN EFFECT", "KIND", "RECORD"),
@@ -240,24 +245,44 @@ def _format_report_subject(report: VersionReport) -> str:
     return report["claim"] or ", ".join(check["code"] for check in report["checks"]) or "-"
 
 
-@register_command(app, "withdraw", "comity verification withdraw RECORD")
+@register_command(
+    app,
+    "withdraw",
+    "comity verification withdraw RECORD",
+    "comity verification withdraw RECORD --organization-key FILE",
+)
 def withdraw(
-    at: CommonOptions,
+    at: SigningOptions,
     record: Annotated[
         str, declare_argument("RECORD", "ID of the report, or a prefix of at least 6 characters.")
     ],
 ) -> None:
-    """Withdraw a report that this node published about a version.
+    """Withdraw a verification report or a check result that your organization published about a version.
+
+    The node can withdraw only the reports that it signed with its current key. To withdraw a report from
+    before a key replacement or a restore, or from another of your nodes, pass --organization-key.
 
     If the node that wrote the version has not acted on the report yet, withdrawing the report cancels all of
     its effects. If that node has already rolled back or quarantined the version, withdrawing the report does
     not undo this, and downstream versions remain tainted.
     """
-    from comity.node.client import WithdrawalRequest
+    from comity.node.client import NodeError, WithdrawalRequest, WithdrawalResponse
+    from comity.node.client.verification_withdrawals import WITHDRAWAL_REASON
+    from comity.node.signing.credentials import sign_revocation
 
     signing = at.load_signing_context()
-    record_id = signing.resolve_record_id(record, "verification", "observation")
-    response = signing.create_operator_client().withdraw_verification(WithdrawalRequest(record_id))
+    record_id = signing.resolve_record_id(record, *REPORT_KINDS)
+    try:
+        response = signing.create_operator_client().withdraw_verification(WithdrawalRequest(record_id))
+    except NodeError as exc:
+        if exc.code != "not_its_author" or at.organization_key is None:
+            raise
+        signing = signing.with_record_coalition(record_id)
+        revocation = sign_revocation(
+            signing, record_id, WITHDRAWAL_REASON, organization_key=at.organization_key, kinds=REPORT_KINDS
+        )
+        signing.deliver(revocation, None)
+        response = WithdrawalResponse(revocation=revocation.id.hex(), record=record_id)
     show_lines(
         asdict(response),
         at.as_json,

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.evaluation.adverse import is_effective_revocation
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
@@ -16,11 +17,13 @@ from comity.node.client.step_schemas import (
     VerificationResponse,
     WithdrawalResponse,
 )
+from comity.node.client.verification_withdrawals import WITHDRAWAL_REASON, format_withdraw_command
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.derived_state.versions import collect_revoked_ids, get_version_record, is_report_authorized
 from comity.node.messages.coded_reasons import convert_reason_to_cause
+from comity.node.messages.commands import add_coalition_option
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
@@ -85,7 +88,10 @@ def record_check_in_coalitions(
     for coalition, counterpart in core.coalitions.find_counterpart_records(
         core, get_version_record(core, version_id)
     ):
-        record_check_result(coalition, replace(request, actuation=counterpart.id.hex()), since)
+        other = record_check_result(coalition, replace(request, actuation=counterpart.id.hex()), since)
+        response = replace(
+            response, remaining_failures=response.remaining_failures + other.remaining_failures
+        )
     return response
 
 
@@ -95,7 +101,8 @@ def record_check_result(
     """Sign and publish the result of an asset check on a version.
 
     A failure with a severity below `error` is recorded with the outcome `observed` instead of `failed`. If this node's
-    key previously signed the opposite result for the same check and version, the earlier result is withdrawn.
+    key previously signed the opposite result for the same check and version, the earlier result is withdrawn. The
+    node can't withdraw a failure that your organization signed with a different key, so the response lists those.
 
     Args:
         since: Pass a time if the request may be a retry. If an identical result was recorded at or after this time,
@@ -120,9 +127,11 @@ def record_check_result(
     identical = (
         _find_identical_result(core, version, outcome, parameters, since) if since is not None else None
     )
-    if identical is not None:
-        return CheckResponse(identical.id.hex(), is_report_authorized(core, identical, version))
     opposites = _find_opposite_results(core, version, request)
+    withdrawable = [report for report in opposites if _is_signed_with_current_key(core, report)]
+    remaining = [report.id.hex() for report in opposites if request.passed and report not in withdrawable]
+    if identical is not None:
+        return CheckResponse(identical.id.hex(), is_report_authorized(core, identical, version), remaining)
     try:
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters=parameters)
         record = core.identity.signing_identity.create_record(
@@ -131,9 +140,14 @@ def record_check_result(
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     reason = "check_passed" if request.passed else "check_failed"
-    core.publish([record, *(_sign_revocation(core, opposite, reason) for opposite in opposites)])
+    core.publish([record, *(_sign_revocation(core, opposite, reason) for opposite in withdrawable)])
     report = core.record_set.get(record.id)
-    return CheckResponse(record.id.hex(), report is not None and is_report_authorized(core, report, version))
+    counts = report is not None and is_report_authorized(core, report, version)
+    return CheckResponse(record.id.hex(), counts, remaining)
+
+
+def _is_signed_with_current_key(core: CoalitionCore, report: AnyRecord) -> bool:
+    return report.header.key == core.identity.signing_identity.signer.key_id
 
 
 def _find_identical_result(
@@ -146,7 +160,7 @@ def _find_identical_result(
             Observation, (*core.record_set.list_by_subject(version.id), *adverse_records.values())
         )
         if report.header.at >= since
-        and report.header.key == core.identity.signing_identity.signer.key_id
+        and _is_signed_with_current_key(core, report)
         and report.header.outcome == outcome
         and (report.body.claim, dict(report.body.parameters)) == (ASSET_CHECK, parameters)
     ]
@@ -154,7 +168,7 @@ def _find_identical_result(
 
 
 def _find_opposite_results(core: CoalitionCore, version: AnyRecord, request: CheckRequest) -> list[AnyRecord]:
-    """Return this node's earlier results of an asset check that contradict a new result for the same version.
+    """Return your organization's earlier results of an asset check that contradict a new result for the same version.
 
     Results that have been withdrawn are omitted.
     """
@@ -168,7 +182,7 @@ def _find_opposite_results(core: CoalitionCore, version: AnyRecord, request: Che
     return [
         report
         for report in filter_by_body_type(Observation, reports.values())
-        if report.header.key == core.identity.signing_identity.signer.key_id
+        if report.member == core.identity.member
         and report.body.claim == ASSET_CHECK
         and report.body.parameters.get("check") == request.check
         and report.id not in withdrawn
@@ -195,20 +209,28 @@ def withdraw_report(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse
         raise RequestRefusedError(
             "not_found", f"This node has no verification with the ID {record_id.hex()[:16]}.", 404
         )
-    if report.header.key != core.identity.signing_identity.signer.key_id:
-        raise RequestRefusedError(
-            "not_its_author",
-            f"The report was signed by {report.member} with a key other than this node's.",
-            hint="Only a node that still uses the signing key can withdraw the report.",
-        )
-    own_key = core.identity.signing_identity.signer.key_id
     revocations = [
         adverse.id
         for adverse in core.record_set.list_adverse_records({report.id})
-        if adverse.header.kind == "revocation" and adverse.header.key == own_key
+        if adverse.header.kind == "revocation" and is_effective_revocation(adverse, report, {}, None)
     ]
     if revocations:
         return WithdrawalResponse(revocation=min(revocations).hex(), record=report.id.hex())
-    record = _sign_revocation(core, report, "verification_withdrawn")
+    if report.member != core.identity.member:
+        raise RequestRefusedError(
+            "not_its_author",
+            f"The report was signed by {report.member}, and only that organization can withdraw it.",
+        )
+    if not _is_signed_with_current_key(core, report):
+        command = format_withdraw_command(report.id.hex())
+        if core.coalitions.has_multiple:
+            command = add_coalition_option(command, core.name)
+        raise RequestRefusedError(
+            "not_its_author",
+            "Your organization signed the report with a key other than this node's current key, for example before"
+            " the key was replaced.",
+            hint=f"To withdraw it with the organization key, run: {command}",
+        )
+    record = _sign_revocation(core, report, WITHDRAWAL_REASON)
     core.publish([record])
     return WithdrawalResponse(revocation=record.id.hex(), record=report.id.hex())

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import CheckRequest, StepRequest, StepResponse
+from comity.node.client import CheckRequest, CheckResponse, StepRequest, StepResponse
 from dagster_runs import get_step_failure, materialize
 from fake_node import FakeNode, ScriptedApiError, decide_execute, decide_ungoverned, make_restrict_decider
 
@@ -116,6 +116,24 @@ def test_check_result_yielded_after_output_is_recorded(node: FakeNode, resources
 
     assert materialize(node, released, resources=resources).success
     assert said(node) == [("released", "", "rows_there", False, "error")]
+
+
+def test_passed_check_warns_about_a_failure_that_the_node_cannot_withdraw(
+    node: FakeNode, resources: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @dg.asset(check_specs=[rows_there()])
+    def released() -> Iterator[Any]:
+        yield dg.Output(frame())
+        yield ok()
+
+    response = CheckResponse("0b" * 32, counts=True, remaining_failures=["0c" * 32])
+    monkeypatch.setattr(node, "_check", lambda _: response)
+    with dg.DagsterInstance.ephemeral() as instance:
+        result = materialize(node, released, resources=resources, instance=instance)
+        messages = [entry.user_message for entry in instance.all_logs(result.run_id)]
+    command = f"comity verification withdraw {'0c' * 8} --organization-key FILE"
+    assert result.success
+    assert sum(message.endswith(command) for message in messages) == 1
 
 
 def reads_governed(form: StepRequest) -> StepResponse:
