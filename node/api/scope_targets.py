@@ -23,6 +23,7 @@ from comity.node.client.step_schemas import (
     StartRequest,
     StepRequest,
 )
+from comity.node.client.stored_data_schemas import InspectionsRequest
 from comity.node.derived_state.held_run_lookup import HeldRun
 
 IntentTarget: TypeAlias = (
@@ -38,6 +39,7 @@ AssetTarget: TypeAlias = (
     | PublicationRequest
     | ReleaseRequest
     | DeletionRequest
+    | InspectionsRequest
     | PooledQueryRequest
 )
 """A request about assets or versions that doesn't act under an existing intent."""
