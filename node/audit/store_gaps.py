@@ -6,17 +6,19 @@ Missing records are detected from gaps in the node's own sequence numbers and fr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORMAT, load_wording
 from comity.node.client.audit_client import MissingIntent, VoteComparisonResponse
-from comity.node.core.restored_credentials import RestoreEntry
 from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import INT_MAX, VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
+
+if TYPE_CHECKING:
+    from comity.node.core.restored_credentials import RestoreEntry
 
 LISTED_FINDINGS_MAX: Final = 1_000
 """The maximum number of findings to list. Additional findings are only counted."""
