@@ -21,7 +21,6 @@ from comity.node.cli.decisions.intent_output import (
     is_start_blocked,
     print_execution_modes,
 )
-from comity.node.cli.decisions.stored_data_output import iter_inspection_lines, iter_warning_messages
 from comity.node.cli.decisions.why_asset_states import (
     AssetState,
     filter_causes_by_class,
@@ -49,6 +48,7 @@ from comity.node.cli.terminal.options import CommonOptions, declare_argument, de
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
+from comity.node.messages.stored_data import iter_inspection_lines, iter_warning_messages
 from comity.node.messages.version_states import (
     format_version_state,
 )

@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.stored_data_output import format_summary_caveat
 from comity.node.cli.decisions.why_asset_states import (
     DROPPED,
     STRICTER_POLICY_NOTE,
@@ -26,6 +25,7 @@ from comity.node.cli.decisions.why_asset_states import (
 )
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.stored_data import format_summary_caveat
 from comity.node.messages.version_states import ADOPTION_MESSAGE
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from comity.node.cli.decisions.stored_data_output import iter_warning_messages
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import (
     format_asset_partition,
@@ -38,6 +37,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings, show_lines
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
+from comity.node.messages.stored_data import iter_warning_messages
 from comity.node.messages.version_states import (
     describe_generation_jump,
     format_version_state,

@@ -1,4 +1,4 @@
-"""Prints the gaps, inspection results, and warnings about stored data for `comity why` and `comity lineage`."""
+"""Formats the gaps, inspection results, and warnings about stored data for `comity why` and `comity lineage`."""
 
 from __future__ import annotations
 
