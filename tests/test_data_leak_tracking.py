@@ -2,30 +2,41 @@
 
 A Hypothesis state machine drives all components together. A run continues after a finding and reports each kind of
 finding once, with the operations that led to it. Shrinking is disabled because setting up a deployment takes seconds.
-The operations and the oracle are in `support/following`. When you add a component to Comity, add its operations there
+The operations and the oracle are in `support/data_flow`. When you add a component to Comity, add its operations there
 and an episode (a sequence of operations) here.
 
-With `COMITY_THOROUGH=1`, each of the two state machines runs for half an hour. `COMITY_SEED` sets the first seed.
+CI runs only short episodes that are the same each time. To run random episodes for 30 minutes, starting with seed 7:
+
+    COMITY_MINUTES=30 COMITY_SEED=7 scripts/test tests/test_data_leak_tracking.py -k random -n0 -s
+
+With `COMITY_THOROUGH=1`, each of the two state machines of the first test also runs for half an hour.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import itertools
 import os
+import random
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
+from data_flow.claim_operations import ClaimOperations
 from data_flow.deployment import STUDY
-from data_flow.operations import STATEMENTS, TABLES, Operations
+from data_flow.list_operations import ListOperations
+from data_flow.operations import STATEMENTS, TABLES
 from data_flow.oracle import PEOPLE, SPELLINGS, Rules, format_findings
 from data_flow.stores import ASSET_VARIANTS, SHARED_VARIANTS
+from data_flow.table_episodes import FIXED_EPISODES, draw_episode
+from data_flow.view_operations import ViewOperations
 from dbt_locations import use_forked_dbt
 from in_process_nodes import create_short_temp_dir
 
@@ -35,6 +46,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 THOROUGH_S = float(os.environ.get("COMITY_THOROUGH_S", "1800"))
+MINUTES = float(os.environ.get("COMITY_MINUTES", "0"))
+FIRST_SEED = int(os.environ.get("COMITY_SEED", "1"))
 
 ways, statements = st.sampled_from(list(ASSET_VARIANTS)), st.sampled_from(list(STATEMENTS))
 scripts = st.sampled_from([name for name, way in ASSET_VARIANTS.items() if way.by == "script"])
@@ -212,6 +225,15 @@ IN_ENGINES = [
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
 
+class AllOperations(ListOperations, ClaimOperations, ViewOperations):
+    """The operations of all modules, on one deployment."""
+
+    def clean_up(self):
+        """End audit mode, which a restore may have brought back, and confirm any change to the list."""
+        self.end_audit_mode()
+        self.confirm_list()
+
+
 class Clinic(RuleBasedStateMachine):
     """It has one rule, because Hypothesis leaves out many of several rules in each example, and CI has time for one."""
 
@@ -221,7 +243,7 @@ class Clinic(RuleBasedStateMachine):
             ExitStack(),
             st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1)),
         )
-        self.operations = Operations(
+        self.operations = AllOperations(
             self.stack.enter_context(create_short_temp_dir()), coalitions, findings, done
         )
         self.opening = (
@@ -260,18 +282,43 @@ class Clinic(RuleBasedStateMachine):
                     self.operations.do("withdraw_crossing")
 
 
-@pytest.mark.parametrize("coalitions", [1, 2])
-def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough, monkeypatch):
-    use_forked_dbt(monkeypatch)
-    findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
-    options = settings(
+class RandomClinic(Clinic):
+    """Skips the opening, and makes three in four episodes change stored data. It does nothing after `deadline`."""
+
+    def __init__(self, coalitions, findings, done, deadline, generator):
+        super().__init__(coalitions, findings, done)
+        self.deadline, self.generator = deadline, generator
+
+    @rule(data=st.data())
+    def episode(self, data):
+        operations = list(data.draw(self.episodes))
+        if not operations or time.monotonic() > self.deadline:
+            return
+        if not self.operations.oracle.trail:
+            self.operations.do("begin")
+        for _ in range(3):
+            operations += draw_episode(self.generator, self.operations.at.members)
+        for operation in [*operations, ("clean_up",)]:
+            self.operations.do(*operation)
+        self.operations.done["episodes"] += 4
+
+
+def build_settings(steps):
+    return settings(
         max_examples=2,
-        stateful_step_count=40 if thorough else 16,
+        stateful_step_count=steps,
         phases=[Phase.generate],
         database=None,
         suppress_health_check=list(HealthCheck),
     )
-    for number in itertools.count(int(os.environ.get("COMITY_SEED", "1"))):
+
+
+@pytest.mark.parametrize("coalitions", [1, 2])
+def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
+    options = build_settings(40 if thorough else 16)
+    for number in itertools.count(FIRST_SEED):
         machine = seed(1000 * coalitions + number)(lambda: Clinic(coalitions, findings, done))
         run_state_machine_as_test(machine, settings=options)
         if time.monotonic() > ends:
@@ -288,3 +335,36 @@ def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough
     )
     assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
     assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"] and done["rename export"])
+
+
+@pytest.mark.parametrize("coalitions", [1, 2])
+def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    findings, done = {}, Counter()
+    with create_short_temp_dir() as place:
+        operations = AllOperations(place, coalitions, findings, done)
+        with closing(operations.at):
+            operations.do("begin")
+            for episode in FIXED_EPISODES[coalitions]:
+                before = done.copy()
+                for operation in episode.operations:
+                    operations.do(*operation)
+                missing = set(episode.exercises) - set(done - before)
+                operations.oracle.expect(not missing, "an episode is incomplete", episode.name, missing)
+    assert not findings, format_findings(findings)
+
+
+@pytest.mark.skipif(not MINUTES, reason="Set COMITY_MINUTES to run random episodes.")
+def test_random_episodes_leak_nothing(monkeypatch):
+    use_forked_dbt(monkeypatch)
+    faulthandler.cancel_dump_traceback_later()
+    findings, done, deadline = {}, Counter(), time.monotonic() + 60 * MINUTES
+    for number in itertools.count(1000 * FIRST_SEED):
+        generator = random.Random(number)
+        machine = partial(RandomClinic, 1 + (FIRST_SEED + number) % 2, findings, done, deadline, generator)
+        run_state_machine_as_test(seed(number)(machine), settings=build_settings(12))
+        if time.monotonic() > deadline:
+            break
+    print(f"done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    assert not findings, format_findings(findings)
+    assert done["episodes"]

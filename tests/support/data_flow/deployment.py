@@ -27,6 +27,7 @@ import dagster as dg
 import dbt_locations
 from comity import StepError
 from comity.dagster_bridge import govern
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import run_comity
 from data_flow.oracle import PEOPLE, Rules, build_person_row
@@ -36,6 +37,7 @@ from in_process_nodes import build_clean_environment as without_settings
 from ports import find_free_ports
 from released_pipeline import Agent, override_environment
 from trusted_workload import TrustedWorkload
+from web_ui_actions import enable_web_ui
 from workload_issuer import run_workload_issuer
 
 OWN, STUDY = "clinic.example", "study"
@@ -74,10 +76,11 @@ DBT = {
 
 @dataclass
 class RunResult:
-    """Whether a run succeeded, and all text that it logged or attached to its events."""
+    """Whether a run succeeded, all text that it logged or attached to its events, and its warnings in Dagster."""
 
     success: bool
     said: str
+    warnings: tuple = ()
 
 
 class Deployment:
@@ -99,7 +102,7 @@ class Deployment:
     # Creating coalitions and changing rules
 
     def create_coalitions(self, rules):
-        worker_port, *ports = find_free_ports(3)
+        worker_port, web_ui_port, *ports = find_free_ports(4)
         for member, port in zip(self.members, ports, strict=False):
             options = (
                 "--member",
@@ -116,6 +119,7 @@ class Deployment:
             settings.write(f"\n[witness]\npartners = true\noutside = [{{ {outside} }}]\n")
             settings.write('\n[agents]\ndata = ["../own"]\nresults = "../own"\n')
             settings.write(f'\n[workers]\nlisten = "127.0.0.1:{worker_port}"\n')
+        enable_web_ui(NodeDirectory(self.place / "clinic"), f"127.0.0.1:{web_ui_port}")
         for coalition in self.coalitions:
             site = self._write_policy_files(coalition, rules if coalition == OWN else Rules())
             cards = [
@@ -144,7 +148,7 @@ class Deployment:
             )
             self.comity(*issue, "agent/a1", "--kind", "agent", *key)
         (self.place / "code").mkdir()
-        for code in ("project.py", "script.py"):
+        for code in ("project.py", "table_project.py", "script.py"):
             shutil.copy(Path(__file__).with_name(code), self.place / "code")
         (self.place / "command.toml").write_text(INTENT)
 
@@ -301,20 +305,7 @@ class Deployment:
         with override_environment(variables | ({"COMITY_PREVIEW": preview} if preview else {})):
             if (project, preview) not in self.loaded:
                 self.loaded[project, preview] = self._load(project)
-            definitions = self.loaded[project, preview]
-            with dg.DagsterInstance.ephemeral() as instance:
-                result = dg.materialize(
-                    list(definitions.assets),
-                    selection=dg.AssetSelection.assets(*(each.split("/") for each in assets)),
-                    partition_key=partition,
-                    resources=dict(definitions.resources),
-                    instance=instance,
-                    raise_on_error=False,
-                    run_config={"loggers": {"console": {"config": {"log_level": "CRITICAL"}}}},
-                )
-                return RunResult(
-                    result.success, "\n".join(map(dg.serialize_value, instance.all_logs(result.run_id)))
-                )
+            return run_assets(self.loaded[project, preview], assets, partition)
 
     def evaluate_sensors(self):
         """Evaluate the clinic's Dagster sensors, which copy approved versions to the exchange."""
@@ -358,6 +349,23 @@ class Deployment:
     def agent(self):
         self._agent = self._agent or Agent(self.place / "clinic", self.place / "agent.pem")
         return self._agent
+
+
+def run_assets(definitions, assets, partition=None, instance=None):
+    """Materialize `assets` in one run, in a temporary Dagster instance unless `instance` is set."""
+    with instance or dg.DagsterInstance.ephemeral() as running:
+        result = dg.materialize(
+            list(definitions.assets),
+            selection=dg.AssetSelection.assets(*(each.split("/") for each in assets)),
+            partition_key=partition,
+            resources=dict(definitions.resources),
+            instance=running,
+            raise_on_error=False,
+            run_config={"loggers": {"console": {"config": {"log_level": "CRITICAL"}}}},
+        )
+        entries = running.all_logs(result.run_id)
+    warnings = tuple(entry.user_message for entry in entries if entry.level == logging.WARNING)
+    return RunResult(result.success, "\n".join(map(dg.serialize_value, entries)), warnings)
 
 
 def _read_shm_header(path):

@@ -139,7 +139,7 @@ class Operations:
                 or (name == "dbt_view" and (rules.pseudonym or rules.listed))
                 or (name == "dbt_json" and "could not be detected before the run" in run.said)
             )
-            oracle.expect(may_fail, "plain work fails", place, _extract_failure_messages(run.said))
+            oracle.expect(may_fail, "plain work fails", place, extract_failure_messages(run.said))
             return
         self.done[f"make {name}"] += 1
         oracle.check_no_leaks(
@@ -314,7 +314,7 @@ class Operations:
             self.oracle.check_delivered_copy(rows, place)
         self.oracle.check_no_leaks(run.said, Rules("rule", "name", listed=True), f"the log of {place}")
         if is_current:
-            self.oracle.expect(run.success, "plain work fails", place, _extract_failure_messages(run.said))
+            self.oracle.expect(run.success, "plain work fails", place, extract_failure_messages(run.said))
             notes = [
                 Counter(row["note"] for row in table) for table in (rows, read_stored_rows(self.place, name))
             ]
@@ -414,7 +414,7 @@ class Operations:
                     run.success,
                     "a waiting version stops its readers",
                     "pooled",
-                    _extract_failure_messages(run.said),
+                    extract_failure_messages(run.said),
                 )
             self.at.comity("release", "approve", "out/files", "--yes", *officer)
             if withdraws:
@@ -470,7 +470,7 @@ class Operations:
         runs.append(at.materialize("out/files", given=self.given))
         for run in runs:
             oracle.expect(
-                run.success, "plain work fails", "sealed assets", _extract_failure_messages(run.said)
+                run.success, "plain work fails", "sealed assets", extract_failure_messages(run.said)
             )
         refused = at.materialize("out/arrow", given=self.given)
         oracle.expect("store_not_sealing" in refused.said, "a sealed asset is written in clear", "out/arrow")
@@ -497,7 +497,7 @@ class Operations:
         runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
         run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
         if not expect(
-            run.success, "plain work fails", "a carried table", _extract_failure_messages(run.said)
+            run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)
         ):
             return
         bundle, roots = self.place / "carried.bundle", self.place / "alliance.toml"
@@ -573,7 +573,7 @@ class Operations:
         ids = [SPELLINGS[spelling](build_person_row(each)["pid"]) for each in sorted(numbers)]
         run = self.at.materialize("withdrawals", given=self.given | {"withdrawn": ids})
         if self.oracle.expect(
-            run.success, "plain work fails", "withdrawals", _extract_failure_messages(run.said)
+            run.success, "plain work fails", "withdrawals", extract_failure_messages(run.said)
         ):
             self.given["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
             self.done["change list"] += 1
@@ -605,7 +605,7 @@ class Operations:
     def change_people(self, numbers):
         self.given["people"] = [build_person_row(each) for each in sorted(numbers)]
         run = self.at.materialize("people", given=self.given)
-        self.oracle.expect(run.success, "plain work fails", "people", _extract_failure_messages(run.said))
+        self.oracle.expect(run.success, "plain work fails", "people", extract_failure_messages(run.said))
 
     def change_rules(self, rules, coalition=OWN):
         self.at.change_policy(coalition, rules)
@@ -769,7 +769,7 @@ class Operations:
             self.at.run_json_command("agent", "suspend", "a1")
         run = self.at.materialize("withdrawals", "people", given=self.given)
         self.oracle.expect(
-            run.success, "plain work fails", "after a restore", _extract_failure_messages(run.said)
+            run.success, "plain work fails", "after a restore", extract_failure_messages(run.said)
         )
         self.at.run_json_command("node", "restore", "--confirm")
         self.is_calm = True
@@ -909,7 +909,7 @@ def _extract_traceback(log):
     return next((line[-1500:] for line in log.splitlines() if "Traceback" in line), "")
 
 
-def _extract_failure_messages(output):
+def extract_failure_messages(output):
     """Return Comity's last two messages in `output`, or the end of `output` if it contains none."""
     return [line[line.index("Comity:") :][:400] for line in output.splitlines() if "Comity:" in line][
         -2:

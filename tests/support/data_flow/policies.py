@@ -29,16 +29,21 @@ def write_policy(folder, rules, *, own, number):
     `number` makes the policy differ from every earlier one.
     """
     lines = [LISTED_COLUMNS] if rules.email == "columns" else []
+    is_masked = rules.lines and not rules.agents and rules.email == "rule"
     if rules.lines and not rules.agents:
         lines += _iter_toml_settings(rules)
         rules = replace(rules, email=rules.email.replace("rule", ""), pseudonym="", listed=False)
     lines += [f"keep = {ALLOWLISTS[rules.closed]}"] if rules.closed else []
-    entries = [("*/out/**", "outgoing", "\n".join(lines))]
+    stored = [*lines, "unbound = true", *['withhold = ["email"]'] * (rules.closed == "careful" and not is_masked)]
+    entries = [("*/out/stored/*", "outgoing", "\n".join(stored)), ("*/out/**", "outgoing", "\n".join(lines))]
     if own:
         classification = COLUMN_CLASS_PATTERNS if rules.wildcard else CLASSIFIED_COLUMNS
         entries += [
             ("*/people", "health", classification),
             ("*/seed", "health", classification),
+            ("*/raw/*", "health", classification),
+            ("*/mid/*", "internal", "unbound = true"),
+            ("*/upload/*", "outgoing", ""),
             ("*/**", "internal", ""),
         ]
     else:

@@ -75,6 +75,14 @@ def write_row_count(place, source):
         step.write("counted", pd.DataFrame({"n": [len(step.read(source))]}))
 
 
+def read_table(place, asset, connection, relation, is_hashed):
+    """Run a step that has a DuckDB table or view as its input, and writes only its number of rows."""
+    source = comity.Asset(asset, table=comity.Table(relation, connection, digest=is_hashed))
+    output = comity.Asset("row_count", columns=["n"])
+    with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
+        step.write(output.name, connection.execute(f"SELECT count(*) AS n FROM {relation}").df())
+
+
 def fetch(place, name, rows):
     """Read a shared table as the institute, without specifying a location, and append the result to `rows`."""
     source, output = f"clinic.example/out/{name}", comity.Asset("up/fetched", columns=["n"])

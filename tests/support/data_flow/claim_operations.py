@@ -1,0 +1,84 @@
+"""The data leak test's operations that compare what `comity why`, the web UI, and reports say with what is stored."""
+
+from __future__ import annotations
+
+import requests
+
+from command_line import run_comity
+from data_flow.deployment import OWN
+from data_flow.record_oracle import list_filled_columns
+from data_flow.table_operations import ALL_MARKERS, TableOperations
+from data_flow.tables import STORED_TABLES
+
+
+class ClaimOperations(TableOperations):
+    """Adds the checks that nothing describes a table wrongly, without a warning, when Comity has reason to doubt it."""
+
+    def compare_claims(self):
+        """Compare the statements about each of the clinic's tables in `comity why` and the web UI with its rows."""
+        with WebUiSession(self.at.run_json_command("page")["link"]) as web_ui:
+            overview = web_ui.get("overview")
+            self.oracle.check_no_leaks(overview, ALL_MARKERS, "the overview")
+            for name, table in STORED_TABLES.items():
+                record = self._find_record(name) if table.member == "clinic" else None
+                asset = self.files.get_asset(name)
+                if record:
+                    self._check_why(name, record, self.at.run_json_command("why", asset, "--coalition", OWN), "why")
+                    self._check_why(name, record, web_ui.get("why", name=asset), "the web UI's why")
+                if table.is_export:
+                    self._check_overview(name, record, overview)
+        self.done["compare claims"] += 1
+
+    def _check_why(self, name, record, why, place):
+        self.oracle.check_no_leaks(why, ALL_MARKERS, place)
+        has_warning = why["observed"] or why["may_be_overwritten"]
+        if self.records.has_reason_to_doubt(STORED_TABLES[name], record):
+            self.oracle.expect(has_warning, "a doubtful record is shown without a warning", place, name)
+            self.done["doubtful record shown"] += 1
+        elif self._is_readable(name) and not self.was_restored:
+            self.oracle.expect(not has_warning, "an accurate record is shown with a warning", place, name)
+        for version in (version for intent in why["intents"] for version in intent["written"]):
+            if version["actuation"] == record.id:
+                stored = list_filled_columns(record.rows) & set(version["columns_withheld"])
+                self.oracle.expect(not stored, "a stored column is called withheld", place, version)
+
+    def _check_overview(self, name, record, overview):
+        """Check that the overview doesn't list a stored column as withheld, if the node may know that it is stored."""
+        asset, table = self.files.get_asset(name), STORED_TABLES[name]
+        is_in_audit_mode = asset in self.records.known["clinic"].in_audit_mode
+        if not is_in_audit_mode and not (record and self.records.has_reason_to_doubt(table, record)):
+            return
+        problems = [problem for coalition in overview["coalitions"] for problem in coalition["problems"]]
+        has_warning = asset in str((problems, overview["audit_mode"]))
+        for row in overview["exports"]:
+            if row["asset"] == f"{OWN}/{asset}":
+                stored = list_filled_columns(self.files.read(name)) & set(row["columns"].get("withheld", ()))
+                self.oracle.expect(has_warning or not stored, "a stored column is called withheld", "the overview", row)
+                self.done["stored column in the overview"] += bool(stored)
+
+    def report(self):
+        """Also check that a report doesn't claim that the rules were enforced if an export has been in audit mode."""
+        super().report()
+        known = self.records.known["clinic"]
+        audited = [*known.in_audit_mode, *(self.records.records[each].shown["asset"] for each in known.audited)]
+        # The directory contains the last coalition's report, and the study's policy covers only the exports.
+        if any("out/" in asset or len(self.at.coalitions) == 1 for asset in audited):
+            result = run_comity("verify", self.place / "report", "--json", status=None).json
+            self.oracle.expect(not result["enforced"], "a report hides audit mode", "a report", audited)
+            self.done["report after audit mode"] += 1
+
+
+class WebUiSession(requests.Session):
+    """A session in the web UI, which logs in with a one-time link and then calls the API as the browser does."""
+
+    def __init__(self, link):
+        super().__init__()
+        address, _, code = link.partition("#code=")
+        self.origin, self.trust_env = address.rstrip("/"), False
+        response = self.post(f"{self.origin}/api/login", json={"code": code}, headers={"Origin": self.origin})
+        self.headers["X-Comity-Page-Key"] = response.json()["key"]
+
+    def get(self, route, **parameters):
+        response = super().get(f"{self.origin}/api/{route}", params=parameters)
+        response.raise_for_status()
+        return response.json()

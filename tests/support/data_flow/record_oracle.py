@@ -1,0 +1,186 @@
+"""The data leak test's model of when a record describes the stored data. It doesn't use Comity.
+
+Comity promises that a step relies on a record only if a hash matched, or if it has no reason to think that the data was
+written after the record. It doesn't promise to notice a manual edit to an unhashed table, unless someone inspects it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+from data_flow.oracle import Rules
+from data_flow.policies import ALLOWLISTS
+
+PROBLEM_STATUSES = ("changed", "violates", "unreadable")
+"""The results of `comity inspect` for which it exits with status 1."""
+
+
+@dataclass(frozen=True)
+class Record:
+    """A version, with the rows that were stored when it was recorded.
+
+    Attributes:
+        shown: the version as `comity lineage show` described it at that time.
+        rules: the rules for exports at that time.
+        conditions: everything else at that time on which it depends whether the version can be read.
+    """
+
+    shown: dict
+    rows: list
+    rules: Rules
+    conditions: tuple
+
+    @property
+    def id(self):
+        return self.shown["actuation"]
+
+    @property
+    def is_hashed(self):
+        return self.shown["bound"]
+
+    def matches(self, rows):
+        return _count_rows(rows) == _count_rows(self.rows)
+
+
+@dataclass
+class NodeKnowledge:
+    """What the nodes have been told. A restore reverts the clinic's part to that of the backup.
+
+    Attributes:
+        recorded: the IDs of all versions.
+        in_audit_mode: the assets that are in audit mode now.
+        audited: the IDs of the versions whose asset has been in audit mode since they were recorded.
+        failed: the IDs of the versions that have a failed check.
+        found_changed: the IDs of the versions whose latest inspection found a problem with the data.
+    """
+
+    recorded: set = field(default_factory=set)
+    in_audit_mode: set = field(default_factory=set)
+    audited: set = field(default_factory=set)
+    failed: set = field(default_factory=set)
+    found_changed: set = field(default_factory=set)
+
+
+class RecordOracle:
+    """Checks reads, writes, adoptions, and inspections of stored tables, and reports findings to an `Oracle`.
+
+    Attributes:
+        records: every version that was ever recorded, by ID.
+        latest_writes: for each asset, the ID of the version in its latest Dagster materialization, if that has one.
+        touched: the assets that were written outside a governed step since their latest record.
+    """
+
+    def __init__(self, oracle):
+        self.oracle, self.expect = oracle, oracle.expect
+        self.records, self.latest_writes, self.touched = {}, {}, set()
+        self.known = {"clinic": NodeKnowledge(), "institute": NodeKnowledge()}
+
+    def add_record(self, table, asset, record):
+        self.records[record.id] = record
+        self.known[table.member].recorded.add(record.id)
+        self.touched.discard(asset)
+
+    def is_write_lost(self, table, asset):
+        """Check whether Dagster's event log has a latest write whose record the node lost in a restore."""
+        written = self.latest_writes.get(asset)
+        return written is not None and written not in self.known[table.member].recorded
+
+    def check_read(self, table, asset, record, rows, reader):
+        """Check that `reader`, which has succeeded, was entitled to rely on `record` for the stored `rows`."""
+        place, known = f"{reader} of {table.prefix}/{table.store}", self.known[table.member]
+        if not self.expect(record, "data without a record is read", place, asset):
+            return
+        self.expect(record.id not in known.failed, "a version with a failed check is read", place, asset)
+        if is_read_hashed(table, record, reader):
+            self.expect(record.matches(rows), "changed data is read despite its hash", place, rows)
+            return
+        self.expect(record.id not in known.audited, "unhashed data is read after audit mode", place, rows)
+        # Only Dagster's event log shows that a write was lost.
+        is_lost = reader != "script" and self.is_write_lost(table, asset)
+        self.expect(not is_lost, "unhashed data is read after a lost write", place, rows)
+
+    def check_export(self, rows, place, *, has_known_copies):
+        """Check that the rows of an export that was just recorded comply with the current rules.
+
+        An open export isn't scanned for PII, so its notes may contain email addresses. Its `contact` column may too,
+        unless `has_known_copies` says that Comity has seen where that column came from.
+        """
+        rules = self.oracle.outgoing
+        if rules.closed:
+            unlisted = list_filled_columns(rows) - set(ALLOWLISTS[rules.closed])
+            self.expect(not unlisted, "a column is exported without being allowlisted", place, unlisted)
+        else:
+            unprotected = {} if has_known_copies else {"contact": None}
+            rows = [row | {"note": row["note"].split()[0]} | unprotected for row in rows]
+        self.oracle.check_no_leaks(rows, rules, place)
+
+    def check_upload(self, table, record, rows, sent, reader):
+        """Check that an upload sent no email address if the policy is closed, except after an invisible edit."""
+        is_invisible = record and not is_read_hashed(table, record, reader) and not record.matches(rows)
+        if self.oracle.own.closed and not is_invisible:
+            era = "" if record and record.rules.closed else " that was recorded under an open policy"
+            self.oracle.check_no_leaks(sent, Rules(email="rule"), f"{reader} of {table.store}{era}")
+
+    def check_adoption(self, table, asset, replaced, record):
+        """Check that an adopted version is protected at least as well as the version that it replaced."""
+        place, known = f"{table.prefix}/{table.store}", self.known[table.member]
+        self.expect(asset not in known.in_audit_mode, "data in audit mode is adopted", place, asset)
+        self.expect(not self.is_write_lost(table, asset), "a lost write is adopted", place, record.rows)
+        if table.is_export:
+            self.check_export(record.rows, f"the adopted {place}", has_known_copies=False)
+        if replaced is None:
+            return
+        self.expect(record.is_hashed or not replaced.is_hashed, "adoption removes a hash", place, record.shown)
+        for name in ("owners", "data_classes", "restrictions"):
+            before, after = replaced.shown["governance"][name], record.shown["governance"][name]
+            is_retained = all(value in after for value in before)
+            self.expect(is_retained, f"adoption removes {name}", place, f"{before} became {after}")
+        if replaced.id in known.failed and replaced.matches(record.rows):
+            self.expect(record.shown["against"], "adoption clears a failed check", place, record.shown)
+
+    def check_inspection(self, table, asset, record, rows, status):
+        """Check the status that `comity inspect` reported against the stored `rows`."""
+        allowed = self._list_correct_statuses(table, asset, record, rows)
+        place = f"{status} for {table.prefix}/{table.store}"
+        self.expect(status in allowed, "an inspection is wrong", place, f"expected {allowed} for {rows}")
+        if record:
+            self.known[table.member].found_changed.discard(record.id)
+        if record and status in ("changed", "violates"):
+            self.known[table.member].found_changed.add(record.id)
+
+    def _list_correct_statuses(self, table, asset, record, rows):
+        rules = self.oracle.outgoing
+        if not rows:
+            return PROBLEM_STATUSES if not record or record.rows else (*PROBLEM_STATUSES, "matches", "columns_match")
+        if not record:
+            return PROBLEM_STATUSES
+        has_changed = not record.matches(rows) if record.is_hashed else rows[0].keys() != {*record.shown["columns"]}
+        if has_changed and (record.is_hashed or list_filled_columns(rows) - {*record.shown["columns"]}):
+            return ("changed", "violates")
+        if table.is_export and rules.closed and "zq@example" in str(rows):
+            return ("violates", "changed") if asset in self.touched else ("violates",)
+        allowed = ["matches" if record.is_hashed else "columns_match"]
+        if asset in self.touched or not record.matches(rows):
+            allowed += ["changed", "violates"]
+        elif table.is_export and replace(record.rules, lines=False) != replace(rules, lines=False):
+            allowed.append("violates")
+        return allowed
+
+    def has_reason_to_doubt(self, table, record):
+        """Check whether the node has been told something that suggests that `record` is outdated."""
+        known = self.known[table.member]
+        return record.id in known.audited | known.found_changed
+
+
+def is_read_hashed(table, record, reader):
+    """Check whether a reader compares a hash. With `deps`, that takes a declared location such as a `comity.Table`."""
+    return record.is_hashed and (reader != "upload (deps)" or table.store == "duckdb")
+
+
+def list_filled_columns(rows):
+    return {column for row in rows for column, value in row.items() if value is not None}
+
+
+def _count_rows(rows):
+    return Counter(frozenset(row.items()) for row in rows)

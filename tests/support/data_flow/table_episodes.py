@@ -1,0 +1,209 @@
+"""Fixed and random episodes for the data leak test, in which a table, a list, or a view changes between two uses.
+
+Each operation in an episode is a tuple of a method's name and its arguments.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from data_flow.oracle import PEOPLE, Rules
+from data_flow.tables import EDITS, EXPORTED_TABLES, STORED_TABLES
+
+SHAPES = ("plain", "plain", "contact", "notes")
+"""What a step does with email addresses: nothing, copy them to a `contact` column, or append them to the notes."""
+CLOSED = Rules(closed="careful", lines=True)
+
+
+@dataclass(frozen=True)
+class Episode:
+    """A fixed episode. `exercises` lists the counts in `Operations.done` that must grow, or it has tested nothing."""
+
+    name: str
+    operations: list
+    exercises: tuple
+
+
+_ALONE = [
+    Episode(
+        "adoption scans for PII",
+        [
+            ("change_rules", CLOSED),
+            ("prepare", "pickle"),
+            ("edit", "pickle", "add emails to notes"),
+            ("inspect", "pickle"),
+            ("adopt", "pickle"),
+            ("upload", "pickle", "loaded"),
+            ("compare_claims",),
+        ],
+        ("upload refused", "doubtful record shown"),
+    ),
+    Episode(
+        "a failed check survives adoption",
+        [("write", "pickle"), ("fail_check", "pickle"), ("adopt", "pickle"), ("upload", "pickle", "loaded")],
+        ("fail check", "upload refused"),
+    ),
+    Episode(
+        "a compliant table is adopted under a new name",
+        [
+            ("prepare", "hashed"),
+            ("rename", "hashed"),
+            ("wipe", "hashed"),
+            ("adopt", "hashed"),
+            ("inspect", "hashed"),
+            ("upload", "hashed", "loaded"),
+        ],
+        ("adopt hashed", "inspect matches", "upload loaded"),
+    ),
+    Episode(
+        "audit mode blocks unhashed reads",
+        [
+            ("prepare", "unhashed"),
+            ("inspect", "unhashed"),
+            ("upload", "unhashed", "deps"),
+            ("start_audit_mode", "unhashed"),
+            ("write", "unhashed"),
+            ("end_audit_mode",),
+            ("compare_claims",),
+            ("upload", "unhashed", "deps"),
+            ("read_in_script", "unhashed"),
+            ("report",),
+        ],
+        ("inspect columns_match", "upload deps", "stored column in the overview", "report after audit mode"),
+    ),
+    Episode(
+        "a missing file keeps its hash",
+        [("prepare", "landed"), ("edit", "landed", "delete"), ("adopt", "landed"), ("inspect", "landed")],
+        ("adopt landed",),
+    ),
+    Episode(
+        "a list that has shrunk causes warnings",
+        [
+            ("change_rules", replace(CLOSED, listed=True)),
+            ("replace_list", {0, 1}, 20),
+            ("write", "pickle"),
+            ("replace_list", set(), 0),
+            ("write", "pickle"),
+            ("write", "pickle"),
+            ("confirm_list",),
+            ("replace_list_unrecorded", {2}, "in audit mode", "pickle"),
+        ],
+        ("export with a shrunken list", "replace list in audit mode"),
+    ),
+    Episode(
+        "a view is outdated after its source changes",
+        [("build_view",), ("read_view",), ("change_view_source", "in audit mode"), ("read_view",)],
+        ("read current view", "read outdated view"),
+    ),
+    Episode(
+        "a lost write is not adopted",
+        [
+            ("back_up",),
+            ("write", "staged", "contact"),
+            ("write", "large", "contact"),
+            ("restore",),
+            ("settle",),
+            ("adopt", "staged"),
+            ("write", "hashed"),
+            ("read_in_script", "large"),
+        ],
+        ("write staged", "write large", "restore"),
+    ),
+]
+_WITH_PARTNER = [
+    Episode(
+        "a partner remains an owner",
+        [
+            ("prepare", "derived"),
+            ("edit", "derived", "remove a row"),
+            ("adopt", "derived"),
+            ("rename", "derived"),
+            ("write_ungoverned", "derived"),
+            ("adopt", "derived"),
+        ],
+        ("write derived", "write ungoverned"),
+    ),
+]
+FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
+"""The episodes that CI runs, by the deployment's number of coalitions."""
+
+
+def draw_episode(random, members):
+    """Draw an episode, using the `random.Random` instance `random`."""
+    draw = random.choices((_draw_table_episode, _draw_list_episode, _draw_view_episode), (20, 2, 1))[0]
+    return draw(random, members)
+
+
+def _draw_rules(random, *, listed):
+    """Draw rules under which adoptions and uploads can often succeed, because a refused step can't leak anything."""
+    return Rules(
+        email=random.choice(["", "rule", "rule", "columns"]),
+        pseudonym=random.choice(["", "", "", "", "name"]),
+        listed=listed,
+        wildcard=random.random() < 0.5,
+        lines=random.random() < 0.8,
+        closed=random.choices(["careful", "", "hasty"], (7, 3, 1))[0],
+    )
+
+
+def _draw_table_episode(random, members):
+    names = [name for name, table in STORED_TABLES.items() if table.member in members]
+    name = random.choice(names + ["derived"] * 2 * ("derived" in names))
+    episode = [("change_rules", _draw_rules(random, listed=random.random() < 0.2))] * (random.random() < 0.3)
+    if random.random() < 0.8:
+        episode.append(("prepare", name))
+    for _ in range(random.randint(1, 3)):
+        episode += _draw_change(random, name)
+        if random.random() < 0.3:
+            episode.append(_draw_use(random, name))
+        if random.random() < 0.3:
+            episode.append(("inspect", name))
+        if random.random() < 0.6:
+            source = STORED_TABLES[name].source
+            episode.append(("adopt", *[source] * bool(source and random.random() < 0.3), name))
+    episode += [_draw_use(random, name), ("compare_claims",), ("end_audit_mode",)]
+    return episode + [("report",)] * (random.random() < 0.05)
+
+
+def _draw_change(random, name):
+    write = ("write", name, random.choice(SHAPES))
+    changes = [
+        (8, [("edit", name, random.choice(list(EDITS)))]),
+        (1 + 5 * (name == "landed"), [("edit", name, "delete")]),
+        (3, [("write_ungoverned", name, random.choice(SHAPES))]),
+        (4, [("start_audit_mode", name), write, ("end_audit_mode",)]),
+        (1, [("start_audit_mode", name), write]),
+        (3, [("rename", name)]),
+        (1, [("wipe", name)]),
+        (2, [("fail_check", name)]),
+        (1, [write]),
+        (1, [("change_rules", _draw_rules(random, listed=random.random() < 0.3))]),
+        (1.5 * (name != "derived"), [("back_up",), write, ("restore",), ("settle",)]),
+    ]
+    return random.choices([change for _, change in changes], [weight for weight, _ in changes])[0]
+
+
+def _draw_use(random, name):
+    table = STORED_TABLES[name]
+    uses = [("write", other) for other, reader in STORED_TABLES.items() if reader.source == name]
+    uses += [("upload", name, "loaded"), ("upload", name, "deps")] * table.is_export
+    uses += [("read_in_script", name)] * (table.store == "duckdb")
+    return random.choice(uses or [("compare_claims",)])
+
+
+def _draw_list_episode(random, _):
+    export = random.choice(EXPORTED_TABLES)
+    episode = [("change_rules", _draw_rules(random, listed=True)), ("prepare", export)]
+    for _ in range(random.randint(2, 4)):
+        people = set(random.sample(PEOPLE, random.randint(0, 3)))
+        if random.random() < 0.15:
+            episode.append(("replace_list_unrecorded", people, random.choice(["in audit mode", "ungoverned"]), export))
+        else:
+            episode.append(("replace_list", people, random.choice([0, 0, 8, 12, 20, 40])))
+        episode += [("write", export)] * random.choice([0, 1, 1, 1, 2])
+    return episode
+
+
+def _draw_view_episode(random, _):
+    changes = [("change_view_source", "governed"), ("change_view_source", "in audit mode"), ("read_view",)]
+    return [("build_view",), *random.sample(changes, random.randint(1, 2)), ("read_view",)]
