@@ -23,7 +23,9 @@ class ClaimOperations(TableOperations):
                 record = self._find_record(name) if table.member == "clinic" else None
                 asset = self.files.get_asset(name)
                 if record:
-                    self._check_why(name, record, self.at.run_json_command("why", asset, "--coalition", OWN), "why")
+                    self._check_why(
+                        name, record, self.at.run_json_command("why", asset, "--coalition", OWN), "why"
+                    )
                     self._check_why(name, record, web_ui.get("why", name=asset), "the web UI's why")
                 if table.is_export:
                     self._check_overview(name, record, overview)
@@ -31,7 +33,7 @@ class ClaimOperations(TableOperations):
 
     def _check_why(self, name, record, why, place):
         self.oracle.check_no_leaks(why, ALL_MARKERS, place)
-        has_warning = why["observed"] or why["may_be_overwritten"]
+        has_warning = why["observed"] or _has_warning(why)
         if self.records.has_reason_to_doubt(STORED_TABLES[name], record):
             self.oracle.expect(has_warning, "a doubtful record is shown without a warning", place, name)
             self.done["doubtful record shown"] += 1
@@ -48,24 +50,34 @@ class ClaimOperations(TableOperations):
         is_in_audit_mode = asset in self.records.known["clinic"].in_audit_mode
         if not is_in_audit_mode and not (record and self.records.has_reason_to_doubt(table, record)):
             return
-        problems = [problem for coalition in overview["coalitions"] for problem in coalition["problems"]]
-        has_warning = asset in str((problems, overview["audit_mode"]))
         for row in overview["exports"]:
             if row["asset"] == f"{OWN}/{asset}":
+                has_warning = _has_warning(row, "no_record") or asset in str(overview["audit_mode"])
                 stored = list_filled_columns(self.files.read(name)) & set(row["columns"].get("withheld", ()))
-                self.oracle.expect(has_warning or not stored, "a stored column is called withheld", "the overview", row)
+                self.oracle.expect(
+                    has_warning or not stored, "a stored column is called withheld", "the overview", row
+                )
                 self.done["stored column in the overview"] += bool(stored)
 
     def report(self):
         """Also check that a report doesn't claim that the rules were enforced if an export has been in audit mode."""
         super().report()
         known = self.records.known["clinic"]
-        audited = [*known.in_audit_mode, *(self.records.records[each].shown["asset"] for each in known.audited)]
+        audited = [
+            *known.in_audit_mode,
+            *(self.records.records[each].shown["asset"] for each in known.audited),
+        ]
         # The directory contains the last coalition's report, and the study's policy covers only the exports.
         if any("out/" in asset or len(self.at.coalitions) == 1 for asset in audited):
             result = run_comity("verify", self.place / "report", "--json", status=None).json
             self.oracle.expect(not result["enforced"], "a report hides audit mode", "a report", audited)
             self.done["report after audit mode"] += 1
+
+
+def _has_warning(response, *other_codes):
+    """Check whether a response warns that the stored data may differ from its record."""
+    codes = {warning["code"] for warning in response.get("warnings", ())}
+    return bool(codes & {"gap", "inspection_failed", *other_codes})
 
 
 class WebUiSession(requests.Session):

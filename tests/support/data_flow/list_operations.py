@@ -25,7 +25,10 @@ class ListOperations(TableOperations):
     def replace_list(self, numbers, others):
         """Replace the list with the people in `numbers`, and `others` more IDs that occur in no table."""
         run = self.runner.materialize(LIST, self._build_list_input(numbers, others))
-        if self.oracle.expect(run.success or not self.is_calm, "plain work fails", LIST, run.said) and run.success:
+        if (
+            self.oracle.expect(run.success or not self.is_calm, "plain work fails", LIST, run.said)
+            and run.success
+        ):
             self._use_list(numbers, others)
             self.done["replace list"] += 1
 
@@ -53,7 +56,14 @@ class ListOperations(TableOperations):
         self.replace_list(numbers, 0)
 
     def confirm_list(self):
-        pass
+        """Confirm every change to the list that is waiting for confirmation, as the operator."""
+        for loss in self.at.comity("policy", "confirm-list", "--json", status=None).json["unconfirmed"]:
+            result = self.at.comity("policy", "confirm-list", LIST, loss["change"], status=None)
+            self.oracle.expect(not result.status, "plain work fails", "confirming a list", result)
+            self.used_lists = dict.fromkeys(self.used_lists, self._get_entries())
+            self.done["confirm list"] += 1
+        result = self.at.comity("policy", "confirm-list", status=None)
+        self.oracle.expect(not result.status, "a confirmed change is still reported", LIST, result)
 
     def write(self, name, shape="plain"):
         count_before, asset = self.done[f"write {name}"], self.files.get_asset(name)
@@ -64,7 +74,7 @@ class ListOperations(TableOperations):
         return run
 
     def _check_list_warning(self, asset, run):
-        entries = {entry.lower() for entry in self.given["withdrawn"]}
+        entries = self._get_entries()
         used = self.used_lists.get(asset, entries)
         lost = len(used - entries)
         if lost < LOST_ENTRIES_MIN or 2 * lost <= len(used):
@@ -77,6 +87,9 @@ class ListOperations(TableOperations):
     def restore(self):
         super().restore()
         self.used_lists.clear()
+
+    def _get_entries(self):
+        return {entry.lower() for entry in self.given["withdrawn"]}
 
     def _build_list_input(self, numbers, others):
         ids = [build_person_row(number)["pid"] for number in sorted(numbers)]

@@ -496,9 +496,7 @@ class Operations:
         # Retry, because a node doesn't vote for several seconds after it starts.
         runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
         run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
-        if not expect(
-            run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)
-        ):
+        if not expect(run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)):
             return
         bundle, roots = self.place / "carried.bundle", self.place / "alliance.toml"
         at.comity("lineage", "export", "up/carried", *within, "--out", bundle)

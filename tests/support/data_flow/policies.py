@@ -34,7 +34,11 @@ def write_policy(folder, rules, *, own, number):
         lines += _iter_toml_settings(rules)
         rules = replace(rules, email=rules.email.replace("rule", ""), pseudonym="", listed=False)
     lines += [f"keep = {ALLOWLISTS[rules.closed]}"] if rules.closed else []
-    stored = [*lines, "unbound = true", *['withhold = ["email"]'] * (rules.closed == "careful" and not is_masked)]
+    stored = [
+        *lines,
+        "unbound = true",
+        *['withhold = ["email"]'] * (rules.closed == "careful" and not is_masked),
+    ]
     entries = [("*/out/stored/*", "outgoing", "\n".join(stored)), ("*/out/**", "outgoing", "\n".join(lines))]
     if own:
         classification = COLUMN_CLASS_PATTERNS if rules.wildcard else CLASSIFIED_COLUMNS

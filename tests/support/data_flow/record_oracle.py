@@ -52,6 +52,7 @@ class NodeKnowledge:
         in_audit_mode: the assets that are in audit mode now.
         audited: the IDs of the versions whose asset has been in audit mode since they were recorded.
         failed: the IDs of the versions that have a failed check.
+        overwritten: the IDs of the versions that a step has found to be followed by a lost write.
         found_changed: the IDs of the versions whose latest inspection found a problem with the data.
     """
 
@@ -59,6 +60,7 @@ class NodeKnowledge:
     in_audit_mode: set = field(default_factory=set)
     audited: set = field(default_factory=set)
     failed: set = field(default_factory=set)
+    overwritten: set = field(default_factory=set)
     found_changed: set = field(default_factory=set)
 
 
@@ -96,8 +98,8 @@ class RecordOracle:
             self.expect(record.matches(rows), "changed data is read despite its hash", place, rows)
             return
         self.expect(record.id not in known.audited, "unhashed data is read after audit mode", place, rows)
-        # Only Dagster's event log shows that a write was lost.
-        is_lost = reader != "script" and self.is_write_lost(table, asset)
+        # A script has no event log, so it depends on a Dagster step having reported the lost write.
+        is_lost = record.id in known.overwritten or (reader != "script" and self.is_write_lost(table, asset))
         self.expect(not is_lost, "unhashed data is read after a lost write", place, rows)
 
     def check_export(self, rows, place, *, has_known_copies):
@@ -131,7 +133,9 @@ class RecordOracle:
             self.check_export(record.rows, f"the adopted {place}", has_known_copies=False)
         if replaced is None:
             return
-        self.expect(record.is_hashed or not replaced.is_hashed, "adoption removes a hash", place, record.shown)
+        self.expect(
+            record.is_hashed or not replaced.is_hashed, "adoption removes a hash", place, record.shown
+        )
         for name in ("owners", "data_classes", "restrictions"):
             before, after = replaced.shown["governance"][name], record.shown["governance"][name]
             is_retained = all(value in after for value in before)
@@ -140,7 +144,7 @@ class RecordOracle:
             self.expect(record.shown["against"], "adoption clears a failed check", place, record.shown)
 
     def check_inspection(self, table, asset, record, rows, status):
-        """Check the status that `comity inspect` reported against the stored `rows`."""
+        """Check the status that `comity inspect` reported against the stored `rows`. It is `None` if skipped."""
         allowed = self._list_correct_statuses(table, asset, record, rows)
         place = f"{status} for {table.prefix}/{table.store}"
         self.expect(status in allowed, "an inspection is wrong", place, f"expected {allowed} for {rows}")
@@ -151,11 +155,15 @@ class RecordOracle:
 
     def _list_correct_statuses(self, table, asset, record, rows):
         rules = self.oracle.outgoing
+        if not rows and not record:
+            return (None,)
         if not rows:
-            return PROBLEM_STATUSES if not record or record.rows else (*PROBLEM_STATUSES, "matches", "columns_match")
+            return PROBLEM_STATUSES if record.rows else (*PROBLEM_STATUSES, "matches", "columns_match")
         if not record:
-            return PROBLEM_STATUSES
-        has_changed = not record.matches(rows) if record.is_hashed else rows[0].keys() != {*record.shown["columns"]}
+            return ("changed", "violates")
+        has_changed = (
+            not record.matches(rows) if record.is_hashed else rows[0].keys() != {*record.shown["columns"]}
+        )
         if has_changed and (record.is_hashed or list_filled_columns(rows) - {*record.shown["columns"]}):
             return ("changed", "violates")
         if table.is_export and rules.closed and "zq@example" in str(rows):
@@ -170,7 +178,7 @@ class RecordOracle:
     def has_reason_to_doubt(self, table, record):
         """Check whether the node has been told something that suggests that `record` is outdated."""
         known = self.known[table.member]
-        return record.id in known.audited | known.found_changed
+        return record.id in known.audited | known.overwritten | known.found_changed
 
 
 def is_read_hashed(table, record, reader):

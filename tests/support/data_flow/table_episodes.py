@@ -88,7 +88,7 @@ _ALONE = [
             ("confirm_list",),
             ("replace_list_unrecorded", {2}, "in audit mode", "pickle"),
         ],
-        ("export with a shrunken list", "replace list in audit mode"),
+        ("export with a shrunken list", "confirm list", "replace list in audit mode"),
     ),
     Episode(
         "a view is outdated after its source changes",
@@ -107,7 +107,7 @@ _ALONE = [
             ("write", "hashed"),
             ("read_in_script", "large"),
         ],
-        ("write staged", "write large", "restore"),
+        ("write staged", "write large", "restore", "lost write reported"),
     ),
 ]
 _WITH_PARTNER = [
@@ -197,10 +197,13 @@ def _draw_list_episode(random, _):
     for _ in range(random.randint(2, 4)):
         people = set(random.sample(PEOPLE, random.randint(0, 3)))
         if random.random() < 0.15:
-            episode.append(("replace_list_unrecorded", people, random.choice(["in audit mode", "ungoverned"]), export))
+            episode.append(
+                ("replace_list_unrecorded", people, random.choice(["in audit mode", "ungoverned"]), export)
+            )
         else:
             episode.append(("replace_list", people, random.choice([0, 0, 8, 12, 20, 40])))
         episode += [("write", export)] * random.choice([0, 1, 1, 1, 2])
+        episode += [("confirm_list",)] * (random.random() < 0.2)
     return episode
 
 

@@ -44,6 +44,8 @@ class TableOperations(Operations):
         self.oracle.check_no_leaks(run.said, self.oracle.outgoing, f"the log and metadata of {name}")
         if not run.success:
             self.oracle.expect(not is_plain, "plain work fails", name, extract_failure_messages(run.said))
+            if table.source:
+                self._note_refused_read(table.source, run)
             return run
         self.done[f"write {name}"] += 1
         source = self._check_read(table.source, "step") if table.source else None
@@ -71,7 +73,11 @@ class TableOperations(Operations):
         is_recoverable = table.is_export and (STUDY in self.at.coalitions or table.store == "files")
         self.records.latest_writes[self.files.get_asset(name)] = None if is_recoverable else record.id
         if table.is_export:
-            is_traced = source and not source.shown["adopted"] and source.matches(self.files.read(table.source))
+            # Adoption doesn't look for copies, so it must skip a derived table while an open export is downstream.
+            is_exempt = (
+                source and source.shown["adopted"] and (source.rules.closed or table.source == "landed")
+            )
+            is_traced = source and not is_exempt and source.matches(self.files.read(table.source))
             self.records.check_export(record.rows, name, has_known_copies=is_traced)
 
     def write_ungoverned(self, name, shape="plain"):
@@ -134,7 +140,9 @@ class TableOperations(Operations):
         """Publish a failed check of a table's latest version."""
         member, record = STORED_TABLES[name].member, self._find_record(name)
         arguments = ("--failed", "--coalition", _get_coalition(name))
-        if record and self.at.run_json_command("verification", "publish", record.id, *arguments, member=member):
+        if record and self.at.run_json_command(
+            "verification", "publish", record.id, *arguments, member=member
+        ):
             self.records.known[member].failed.add(record.id)
             self.disruptions += 1
             self.done["fail check"] += 1
@@ -202,10 +210,13 @@ class TableOperations(Operations):
         if not sent.exists():
             failure = extract_failure_messages(run.said)
             self.oracle.expect(not is_plain, "plain work fails", f"the upload of {name} ({how})", failure)
+            self._note_refused_read(name, run)
             self.done["upload refused"] += 1
             return
         record = self._check_read(name, reader := f"upload ({how})")
-        self.records.check_upload(STORED_TABLES[name], record, self.files.read(name), sent.read_text(), reader)
+        self.records.check_upload(
+            STORED_TABLES[name], record, self.files.read(name), sent.read_text(), reader
+        )
         self.done[f"upload {how}"] += 1
 
     def read_in_script(self, name):
@@ -224,6 +235,16 @@ class TableOperations(Operations):
         record, asset = self._find_record(name), self.files.get_asset(name)
         self.records.check_read(STORED_TABLES[name], asset, record, self.files.read(name), reader)
         return record
+
+    def _note_refused_read(self, name, run):
+        """Remember if a Dagster step that reads an unhashed table has told the node about a lost write."""
+        table, record = STORED_TABLES[name], self._find_record(name)
+        is_lost = (
+            record and not record.is_hashed and self.records.is_write_lost(table, self.files.get_asset(name))
+        )
+        if is_lost and "after the node's backup" in run.said:
+            self.records.known[table.member].overwritten.add(record.id)
+            self.done["lost write reported"] += 1
 
     def _is_readable(self, name):
         """Check whether nothing has happened since a table was recorded that could make Comity refuse a read."""
@@ -272,10 +293,14 @@ class TableOperations(Operations):
             return None
         record = Record(shown, rows, self.oracle.outgoing, self._get_conditions())
         self.records.add_record(table, self.files.get_asset(name), record)
-        self.oracle.check_record_matches_table(shown | {"rows": shown["rows"] or len(rows)}, rows, rows, None, name)
+        self.oracle.check_record_matches_table(
+            shown | {"rows": shown["rows"] or len(rows)}, rows, rows, None, name
+        )
         if table.member == "institute":
             place = "a table that is derived from its data" + " and has no earlier record" * (before is None)
-            self.oracle.expect(OWN in shown["governance"]["owners"], "a partner is not an owner", place, shown)
+            self.oracle.expect(
+                OWN in shown["governance"]["owners"], "a partner is not an owner", place, shown
+            )
         return record
 
 
