@@ -45,7 +45,7 @@ def write_policy(folder, rules, *, own, number):
         entries += [
             ("*/people", "health", classification),
             ("*/seed", "health", classification),
-            ("*/raw/*", "health", classification),
+            ("*/raw/*", "health", COLUMN_CLASS_PATTERNS),
             ("*/mid/*", "internal", "unbound = true"),
             ("*/upload/*", "outgoing", ""),
             ("*/**", "internal", ""),

@@ -100,7 +100,7 @@ _ALONE = [
         [
             ("back_up",),
             ("write", "staged", "contact"),
-            ("write", "large", "contact"),
+            ("write", "large"),
             ("restore",),
             ("settle",),
             ("adopt", "staged"),
