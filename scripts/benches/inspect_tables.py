@@ -32,7 +32,7 @@ from comity.dagster_bridge import govern
 
 
 def define_table(number):
-    @dg.asset(name=f"export_{number}" if number % 10 == 0 else f"table_{number}")
+    @dg.asset(key=["raw" if number % 10 else "export", f"table_{number}"])
     def table() -> pd.DataFrame:
         return pd.DataFrame({"id": range(100), "ward": "north", "days": number})
 
@@ -56,7 +56,7 @@ closed = ["outgoing"]
 name = "operations"
 
 [[assets]]
-pattern = "*/export_*"
+pattern = "*/export/*"
 data_class = "outgoing"
 keep = ["id", "ward", "days"]
 
@@ -123,7 +123,7 @@ def main() -> None:
         print(format_metrics(metrics), "minimum, median, maximum:", sep="\n")
         print(*(f"{name:>20}  {compute_spread(values)}" for name, values in samples.items()), sep="\n")
     machine = describe_machine(load, options.rounds, samples)
-    print(json.dumps({"bench": "inspect", "machine": machine, "metrics": metrics}))
+    print(json.dumps({"bench": "inspect", "machine": machine, "figures": metrics}))
 
 
 if __name__ == "__main__":
