@@ -10,6 +10,7 @@ This module defines the order of the checks, which are implemented in these modu
 - `node/maintenance/doctor_workers.py`: processes that run steps.
 - `node/maintenance/doctor_web_ui.py`: the web UI behind a proxy.
 - `node/maintenance/doctor_node.py`: responses from a running node.
+- `node/maintenance/stored_data_findings.py`: inspections, and records that may no longer describe the stored data.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from comity.node.maintenance.doctor_findings import (
     build_warning_finding,
 )
 from comity.node.maintenance.restores import check_restore
+from comity.node.maintenance.stored_data_findings import check_stored_data
 from comity.node.messages.commands import add_coalition_option
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.expiry_dismissals import read_expiry_dismissals
@@ -163,6 +165,7 @@ def _run_coalition_checks(
         doctor_web_ui.check_web_ui,
         doctor_web_ui.check_login_provider,
         *doctor_node.CHECKS,
+        check_stored_data,
         doctor_node_dir.check_wildcard_publishing,
     )
     findings += [finding for check in checks for finding in check(context)]

@@ -53,6 +53,8 @@ CHECKS: Final = (
     "published",
     "exports",
     "lists",
+    "inspection",
+    "stored_data",
 )
 """The stable names of the checks, in the order in which their findings are shown."""
 

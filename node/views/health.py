@@ -34,6 +34,7 @@ from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
+from comity.node.views.stored_data import iter_inspection_problems
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -55,6 +56,7 @@ CHECKS: Final = (
     "restore",
     "disk",
     "lists",
+    "inspection",
 )
 _STATUS_COMMAND: Final = "comity node status"
 
@@ -75,6 +77,7 @@ def build_status_with_health(
             *_iter_status_problems(status),
             *_iter_host_problems(core),
             *_list_opt_out_list_problems(core),
+            *iter_inspection_problems(core),
         ]
         if is_present
         else []

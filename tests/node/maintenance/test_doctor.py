@@ -87,6 +87,8 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
         "peer",
         "quorum",
         "lists",
+        "inspection",
+        "stored_data",
         "log",
         "credentials",
         "owner_policy",
