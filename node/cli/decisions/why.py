@@ -50,6 +50,7 @@ from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
 from comity.node.messages.stored_data import iter_inspection_lines, iter_warning_messages
 from comity.node.messages.version_states import (
+    describe_generation_jump,
     format_version_state,
 )
 from comity.node.messages.vouchers import describe_voucher
@@ -401,6 +402,8 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
             f"{asset_label}: the latest committed version known to this node is {shorten_id(explanation['actuation'])},"
             f" generation {explanation['generation']}."
         )
+        for line in describe_generation_jump(explanation["generation"]):
+            out.print(f"  {line}")
     for mark in explanation["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
     for cause in explanation.get("unvouched", ()):

@@ -75,7 +75,7 @@ def test_restore_is_shown_only_if_records_are_missing(harness):
 
 def test_large_generation_is_explained_only_after_a_restore(harness):
     north, _ = create_clinic_and_institute(harness)
-    commands = ("lineage show plain", "lineage show daily", "verification list plain")
+    commands = ("lineage show plain", "lineage show daily", "verification list plain", "why plain --full")
 
     def write_and_list_explained():
         north.make("plain")
