@@ -64,6 +64,8 @@ class _Adoption:
     report: AdoptionReport
     unchanged: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
     """The partitions whose rows are known to be those of their latest record."""
+    reshaped: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
+    """The partitions without a content hash whose columns differ from their latest record."""
     skipped: dict[tuple[SelectedAsset, str], list[str]] = field(
         default_factory=dict[tuple[SelectedAsset, str], list[str]]
     )
@@ -98,10 +100,13 @@ class _Adoption:
                     else:
                         # Loading a file may reveal that it only refers to the data, which then has no hash.
                         _ = selected.stored.columns
+                        if selected.stored.has_other_columns(selected.record):
+                            self.reshaped.add(selected)
             if selected.record.excluded == "partner":
                 self.skip(selected, PARTNER_REASON)
             elif selected.problem:
-                self.skip(selected, f"no data was found: {selected.problem}", kind="unread")
+                label = "no data was found" if selected.is_missing else "the data could not be read"
+                self.skip(selected, f"{label}: {selected.problem}", kind="unread")
             else:
                 found.append(selected)
         return found
@@ -152,9 +157,10 @@ class _Adoption:
             selected.partition,
             record.digest if is_match else digest,
             record.size if is_match else stored.content.size,
-            is_readable=stored.is_readable,
+            is_readable=stored.is_readable and bool(digest or stored.columns),
             is_external=asset.node.is_external,
             is_compacted=selected in self.unchanged and not is_match,
+            has_other_columns=selected in self.reshaped,
             has_subject=stored.is_readable and bool(get_subject_column(asset.node.metadata)),
             writes=collect_write_evidence(self.project.graph, asset.key, {selected.partition}, lost),
         )
@@ -176,8 +182,9 @@ class _Adoption:
         self.report["causes"] += msgspec.to_builtins(list(response.causes))
         self.report["needs"] += msgspec.to_builtins(list(response.needs))
         self.outcomes.add(response.outcome)
+        lifecycle = StepLifecycle(project.client, request, response, project=project.code.root)
         try:
-            self._record_permitted(StepLifecycle(project.client, request, response), partitions)
+            self._record_permitted(lifecycle, partitions)
         except StepError as exc:
             # Raise the underlying node error, because the command maps each of those errors to an exit status.
             raise exc.node_error or exc from None

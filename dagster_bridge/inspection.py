@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from comity.dagster_bridge.stored_data.partitions import list_column_changes
 from comity.dagster_bridge.stored_data.project import (
     PARTNER_REASON,
     SelectedAsset,
@@ -34,7 +35,6 @@ from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
 from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
-from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
 from comity.steps.lifecycle.errors import DENIAL_ERRORS
 from comity.steps.lifecycle.exports import StepExports
@@ -48,6 +48,10 @@ _EXCLUSION_REASONS: Final = {
 }
 _NO_LOCATION: Final = (
     "Comity doesn't know where the data is stored. Specify its location in `comity/data` metadata."
+)
+_NO_TABLE: Final = (
+    "no record describes its content, and Comity finds no table. If it stores one, specify its location in"
+    " `comity/data` metadata"
 )
 _SEVERITY: Final = list(INSPECTION_LABELS)
 
@@ -83,8 +87,8 @@ class _Inspection:
             permitted = self.permits.pop(selected, None)
             if permitted is not None and selected.is_upload(permitted):
                 self.skipped.setdefault(selected.asset, "it is an export that stores no table")
-            elif not selected.problem and not selected.stored.is_readable and not _has_known_data(selected):
-                self.skipped.setdefault(selected.asset, "it has no record, and no known location")
+            elif not selected.problem and _has_nothing_to_compare(selected, permitted):
+                self.skipped.setdefault(selected.asset, _NO_TABLE)
             else:
                 self.results[selected], results[selected.name] = self._inspect(selected, permitted), selected
         for name in self.project.records.report_inspections(
@@ -95,26 +99,43 @@ class _Inspection:
 
     def _predict_permits(self, partitions: Sequence[SelectedPartition]) -> None:
         """Have the node evaluate the policy for each partition, with the classes that its columns inherit."""
-        changed = [selected for selected in partitions if not selected.stored.matches(selected.record)]
-        for selected in changed:
+        observed, unobserved = list[SelectedPartition](), list[SelectedPartition]()
+        for selected in partitions:
+            record = selected.record
             with selected.catch_read_errors():
-                _ = selected.stored.columns
-        try:
-            add_upstream_classes(self.project, [selected for selected in changed if not selected.problem])
-        except DENIAL_ERRORS:
-            for selected in changed:
-                self.unchecked[selected].append(
-                    "the classes of upstream assets, which this worker can't look up"
-                )
+                is_changed = _is_known_to_differ(selected)
+                # A record's classes are still those that its data inherits, unless the data or the rules changed.
+                if is_changed or record.has_older_rules:
+                    _ = selected.stored.columns
+                    (unobserved if is_changed or record.is_adopted else observed).append(selected)
+        for group in (observed, unobserved):
+            try:
+                add_upstream_classes(self.project, group, is_observed=group is observed)
+            except DENIAL_ERRORS:
+                for selected in group:
+                    self.unchecked[selected].append(
+                        "the classes of upstream assets, which this worker can't look up"
+                    )
         by_purpose = defaultdict[str, list[SelectedPartition]](list)
         for selected in partitions:
-            by_purpose[self.project.get_purpose(selected.asset)].append(selected)
+            if not selected.problem:
+                by_purpose[self._get_purpose(selected)].append(selected)
         for group in by_purpose.values():
             self._evaluate(group)
 
+    def _get_purpose(self, selected: SelectedPartition) -> str:
+        """Return the purpose to evaluate. A script or a run's tags may have chosen another one than the project."""
+        return (
+            self.project.options.purpose
+            or selected.record.purpose
+            or self.project.get_purpose(selected.asset)
+        )
+
     def _evaluate(self, partitions: Sequence[SelectedPartition]) -> None:
         project = self.project
-        request = project.build_request(INSPECTION[1], partitions)
+        request = replace(
+            project.build_request(INSPECTION[1], partitions), purpose=self._get_purpose(partitions[0])
+        )
         exports, outputs = StepExports(project.client, request, project.code.root), list[PermittedOutput]()
         try:
             response = project.client.explain(request)
@@ -210,8 +231,20 @@ def _explain_skip(selected: SelectedPartition) -> str:
     )
 
 
-def _has_known_data(selected: SelectedPartition) -> bool:
-    return bool(selected.record.actuation or selected.stored.content.seal)
+def _has_nothing_to_compare(selected: SelectedPartition, permitted: PermittedOutput | None) -> bool:
+    """Check whether Comity finds no data, and states nothing about any, as for a step that sends a notification."""
+    stored, record = selected.stored, selected.record
+    if not record.actuation:
+        return not stored.is_readable and not stored.content.seal
+    is_restricted = permitted is not None and (permitted.export is not None or is_withholding_data(permitted))
+    return not (is_restricted or record.digest or record.columns or stored.columns)
+
+
+def _is_known_to_differ(selected: SelectedPartition) -> bool:
+    stored, record = selected.stored, selected.record
+    if stored.is_comparable(record):
+        return not stored.matches(record)
+    return not record.actuation or any(list_column_changes(stored.columns, record.columns))
 
 
 def _is_proven(selected: SelectedPartition) -> bool:
@@ -266,6 +299,11 @@ def _compare_with_record(
         return "unreadable", _NO_LOCATION
     difference = _describe_column_changes(stored.columns, record.columns, permitted)
     if stored.is_comparable(record):
+        if stored.content.digest == record.rolled_back_digest:
+            return (
+                "changed",
+                "The store still contains a newer version that was rolled back. Materialize it again.",
+            )
         if stored.is_compacted(record):
             return "changed", "The table was compacted. Its rows are unchanged, but it must be adopted again."
         return "changed", f"The content hash differs from its record. {difference}".strip()
@@ -279,15 +317,10 @@ def _describe_column_changes(
 ) -> str:
     """Describe the columns that were added or removed since a record, or return an empty string if there are none.
 
-    A record omits withheld columns, which may remain as empty placeholders, and the bookkeeping columns of the loading
-    tool dlt. It includes the columns of dlt's child tables.
+    A record omits withheld columns, which may remain as empty placeholders.
     """
-    if not (stored and recorded):
-        return ""
-    old, new = {name.casefold() for name in recorded}, {name.casefold() for name in stored}
-    visible = stored if permitted is None else permitted.filter_allowed_columns(stored)
-    added = [name for name in visible if name.casefold() not in old and not name.startswith("_dlt_")]
-    removed = [name for name in recorded if name.casefold() not in new and NESTED_SEPARATOR not in name]
+    added, removed = list_column_changes(stored, recorded)
+    added = added if permitted is None else permitted.filter_allowed_columns(added)
     changes = (("Added", added), ("Removed", removed))
     return " ".join(f"{verb} columns: {format_column_names(names)}." for verb, names in changes if names)
 

@@ -96,6 +96,8 @@ C = TypeVar("C")
 
 KEY_PROVIDER: Final = "comity/key_of"
 """Internal. Provides the keys for sealed files when data is read outside of a run, such as for an agent's query."""
+PREVIEW: Final = "comity/preview"
+"""Internal. The preview whose version `read_stored` returns, if that preview has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -404,7 +406,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         store = self._build_store()
         asset = _resolve_input_asset(store, context)
         (partition,) = list_context_partitions(context)
-        stored = asset.read_current(partition)
+        stored = _find_ungoverned_version(
+            asset, partition, (context.definition_metadata or {}).get(PREVIEW, "")
+        )
         if stored.sealed is not None:
             return MeasuredVersion(
                 stored.digest, stored.size, stored.media_type, seal=stored.sealed[0].seal

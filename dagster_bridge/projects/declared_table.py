@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import dagster as dg
@@ -15,6 +16,19 @@ from comity.dagster_bridge.introspection.return_types import iter_asset_producer
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.table import Table
+
+
+def find_missing_duckdb_file(connector: object, database: object) -> str:
+    """Return `database` if it is a DuckDB file that doesn't exist, which connecting would create, or else `""`.
+
+    `connector` is the Dagster resource or database client that would connect.
+    """
+    if not any(kind.__module__.startswith("dagster_duckdb") for kind in type(connector).__mro__):
+        return ""
+    path = database.get_value() if isinstance(database, dg.EnvVar) else database
+    # A colon marks `:memory:`, MotherDuck, and URLs.
+    is_missing = isinstance(path, str) and ":" not in path and not Path(path).expanduser().exists()
+    return str(path) if is_missing else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +47,12 @@ class DeclaredTable:
         ) as target:
             yield target, get_partition_conditions(self.node, partition, self.table.partition_column)
 
+    def find_missing_file(self) -> str:
+        """Return the path of the table's DuckDB file if that file doesn't exist, or else an empty string."""
+        source: object = self.table.connection
+        resource = (self.definitions.resources or {}).get(source) if isinstance(source, str) else source
+        return find_missing_duckdb_file(resource, getattr(resource, "database", None))
+
     def contains_asset_data(self) -> bool:
         """Check whether the asset's data is actually stored in the database table that is declared for it.
 
@@ -49,6 +69,8 @@ class DeclaredTable:
             "itself",
         )
         if write_kind == "unknown":
+            if self.find_missing_file():
+                return False
             with contextlib.suppress(EngineFailedError), self.open_partition() as (target, _):
                 return target.get_dataset() is not None
         return write_kind is not None

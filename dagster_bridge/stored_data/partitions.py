@@ -15,9 +15,10 @@ from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, measure
 from comity.dagster_bridge.introspection.lake_managers import get_lake_manager_kind, open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import (
     get_partition_paths,
+    is_database_manager,
     list_context_partitions,
 )
-from comity.dagster_bridge.projects.declared_table import DeclaredTable
+from comity.dagster_bridge.projects.declared_table import DeclaredTable, find_missing_duckdb_file
 from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.protocol.bodies.engine_media_types import is_engine_table
@@ -26,6 +27,7 @@ from comity.steps.enforcement.checking import TableToCheck, require_within_permi
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
 from comity.steps.enforcement.existing_data import require_no_pseudonyms, require_permitted_index
 from comity.steps.enforcement.export_checks import require_allowlist, validate_export_columns
+from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR
 from comity.steps.enforcement.obligations import (
     NOT_ENFORCEABLE,
     has_output_constraints,
@@ -104,6 +106,11 @@ class StoredPartition:
         del record
         return False
 
+    def has_other_columns(self, record: LatestRecord) -> bool:
+        """Check whether a table whose record has no content hash has gained or lost columns since that record."""
+        del record
+        return False
+
     def hash_if_deferred(self) -> None:
         """Hash a table whose scan was put off because its warehouse bills for it."""
 
@@ -171,6 +178,14 @@ class _TablePartition(StoredPartition):
         validate_export_columns([*allowed, *self._list_withheld(table, permitted)], permitted)
         output = OutputUnderPermit(StepResponse("", "execute"), permitted, (), None)
         return verify_stored_table(self.content, table, output, ValueSummary(names=allowed, had_data=True))
+
+    def measure_for_adoption(
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
+    ) -> MeasuredVersion:
+        # The columns of a directory, or of a list of rows, are known only once it is opened as a table.
+        if permitted.obligations and not self.columns and (table := self.open_table()) is not None:
+            require_no_pseudonyms(table.names, permitted)
+        return super().measure_for_adoption(lifecycle, permitted, subject)
 
     def list_withheld_columns(self, permitted: PermittedOutput) -> list[str]:
         table = self.open_table()
@@ -309,6 +324,7 @@ class EnginePartition(StoredPartition):
         table: DeclaredTable, partition: str, record: LatestRecord, *, avoids_charges: bool
     ) -> EnginePartition:
         """Measure just enough of a partition to tell whether it exists and whether it matches its record."""
+        _require_database_file(table.find_missing_file())
         stored = EnginePartition(table=table, partition=partition)
         with table.open_partition(partition) as (target, partition_filter):
             engine = target.engine
@@ -333,6 +349,21 @@ class EnginePartition(StoredPartition):
     def columns(self) -> Sequence[str]:
         return self.names
 
+    def has_other_columns(self, record: LatestRecord) -> bool:
+        added, removed = ((), ()) if record.digest else list_column_changes(self.names, record.columns)
+        if removed or not added or record.is_adopted:
+            return bool(added or removed)
+        # A governed step may leave a withheld column in the table as an empty placeholder.
+        return bool(self._list_non_empty_columns(lambda _: added))
+
+    def _list_non_empty_columns(self, select: Callable[[EngineRows], Sequence[str]]) -> list[str]:
+        with (
+            self.table.open_partition(self.partition) as (target, _),
+            target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True),
+        ):
+            rows = EngineRows(target.engine, target.sql, "older")
+            return rows.list_non_empty_columns(list(select(rows)))
+
     def hash_if_deferred(self) -> None:
         if media_type := self.deferred_media_type:
             with self.table.open_partition(self.partition) as (target, partition_filter):
@@ -354,13 +385,11 @@ class EnginePartition(StoredPartition):
         return self.content
 
     def list_withheld_columns(self, permitted: PermittedOutput) -> list[str]:
-        with (
-            self.table.open_partition(self.partition) as (target, _),
-            target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True),
-        ):
-            rows = EngineRows(target.engine, target.sql, "older")
+        def list_withheld(rows: EngineRows) -> list[str]:
             allowed = rows.get_allowed_columns(permitted)
-            return rows.list_non_empty_columns([name for name in rows.names if name not in allowed])
+            return [name for name in rows.names if name not in allowed]
+
+        return self._list_non_empty_columns(list_withheld)
 
     def list_unchecked(self, permitted: PermittedOutput) -> list[str]:
         if not needs_pii_scan(permitted):
@@ -387,6 +416,23 @@ class EnginePartition(StoredPartition):
         return contents[self.partition]
 
 
+def list_column_changes(stored: Sequence[str], recorded: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the columns that were added and removed since a record. There are none if either list is unknown.
+
+    A record omits the bookkeeping columns of the loading tool dlt, and includes the columns of dlt's child tables.
+    """
+    if not (stored and recorded):
+        return [], []
+    old, new = {name.casefold() for name in recorded}, {name.casefold() for name in stored}
+    added = [name for name in stored if name.casefold() not in old and not name.startswith("_dlt_")]
+    return added, [name for name in recorded if name.casefold() not in new and NESTED_SEPARATOR not in name]
+
+
+def _require_database_file(missing_path: str) -> None:
+    if missing_path:
+        raise FileMissingError(f"The database file {missing_path} doesn't exist.")
+
+
 def open_declared_partition(location: DataLocation, partition: str) -> StoredPartition:
     """Hash a partition at a declared location that is a path or a function. Raises whatever reading it raises."""
 
@@ -402,6 +448,9 @@ def open_declared_partition(location: DataLocation, partition: str) -> StoredPar
 def open_managed_partition(manager: Any, context: dg.InputContext) -> StoredPartition:
     """Hash the partition that an IO manager stores. `AssetLoader` calls this in place of loading an input."""
     (partition,) = list_context_partitions(context)
+    if is_database_manager(manager):
+        database = (context.resource_config or {}).get("database")
+        _require_database_file(find_missing_duckdb_file(manager._db_client, database))  # noqa: SLF001
     if (
         get_lake_manager_kind(manager)
         and (lake := open_lake_snapshot(manager, context, partition)) is not None
@@ -425,13 +474,14 @@ def open_managed_partition(manager: Any, context: dg.InputContext) -> StoredPart
         loaded = UNREAD if get_partition_paths(manager, context) is None else manager.load_input(context)
         measured, value = measure_with_manager(manager, context)
         value = loaded if value is UNREAD else value
-        return add_table_shape(measured, value, None), value
+        # A function that returns nothing may write elsewhere, so a hash of its `None` would prove nothing.
+        return UNBOUND if value is None else add_table_shape(measured, value, None), value
 
     try:
         content, value = measure_with_manager(manager, context)
     except UnhashableError:
         return StoredPartition()
-    if value is UNREAD:
+    if value is UNREAD or value is None:
         return LoadedPartition(content, read=read)
     content = add_table_shape(content, value, None)
     if partition and content.bound_by == "table" and not content.rows:

@@ -23,6 +23,7 @@ from comity.dagster_bridge.introspection.column_facts import DBT_ID, build_colum
 from comity.dagster_bridge.introspection.export_detection import collect_export_hints
 from comity.dagster_bridge.introspection.instance import open_project_instance
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
+from comity.dagster_bridge.io_managers.governed_io_manager import PREVIEW
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.selection import iter_asset_selections
@@ -46,6 +47,7 @@ from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import LatestRecord, PartitionName
 from comity.node.client.version_responses import SkippedAsset
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
@@ -59,6 +61,8 @@ PARTITIONS_PER_BATCH: Final = 200
 REASON_CHARS_MAX: Final = 300
 """The maximum length of a reason that comes from an error."""
 PARTNER_REASON: Final = "it belongs to a partner, who provides its lineage"
+_MISSING_TABLE_ERRORS: Final = frozenset({"CatalogException", "NoSuchTableError", "TableNotFoundError"})
+"""The errors with which DuckDB, Iceberg, and Delta Lake report a table that doesn't exist."""
 
 
 class SelectionOptions(msgspec.Struct, frozen=True):
@@ -143,13 +147,18 @@ class SelectedPartition:
         except NodeError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise any exception
-            self.is_missing = isinstance(exc, (FileNotFoundError, FileMissingError))
-            # Another library's message may quote the data that it couldn't parse.
-            is_safe = isinstance(exc, (ComityError, OSError)) or not self.record.actuation
-            text = str(exc) if isinstance(exc, ComityError) else f"{type(exc).__name__}: {exc}"
-            self.problem = (text if is_safe else f"Reading it raised {type(exc).__name__}.")[
-                :REASON_CHARS_MAX
-            ]
+            is_table_missing = type(exc).__name__ in _MISSING_TABLE_ERRORS
+            self.is_missing = is_table_missing or isinstance(exc, (FileNotFoundError, FileMissingError))
+            if is_table_missing:
+                text = f"The table, or something that it refers to, doesn't exist ({type(exc).__name__})."
+            elif isinstance(exc, ComityError):
+                text = str(exc)
+            elif isinstance(exc, FileNotFoundError) or (isinstance(exc, OSError) and exc.errno):
+                text = f"{type(exc).__name__}: {exc}"
+            else:
+                # Another library's message may quote the data that it couldn't parse.
+                text = f"Reading it raised {type(exc).__name__}. To see the error, load the asset in Dagster."
+            self.problem = text[:REASON_CHARS_MAX]
 
 
 class StoredProject:
@@ -258,10 +267,12 @@ class StoredProject:
             return open_declared_partition(asset.location, partition)
         if not asset.has_output_value:
             return StoredPartition()
+        metadata = {PREVIEW: "" if self.records.realm == PRODUCTION else self.records.realm}
         try:
-            return cast(
-                "StoredPartition", self._loader.load_asset_value(asset.key, partition_key=partition or None)
+            stored = self._loader.load_asset_value(
+                asset.key, partition_key=partition or None, input_definition_metadata=metadata
             )
+            return cast("StoredPartition", stored)
         except EmptyPartitionError:
             raise
         except Exception:

@@ -45,9 +45,12 @@ class UpstreamClasses:
 
 
 def add_upstream_classes(
-    project: StoredProject, partitions: Iterable[SelectedPartition]
+    project: StoredProject, partitions: Iterable[SelectedPartition], *, is_observed: bool = False
 ) -> dict[dg.AssetKey, UpstreamClasses]:
-    """Add the inherited classes to the annotations of the partitions' assets, and return what the trace found."""
+    """Add the inherited classes to the annotations of the partitions' assets, and return what the trace found.
+
+    `is_observed` means that governed steps wrote the data, and so read upstream columns only after they were masked.
+    """
     columns, assets, has_new_columns = (
         defaultdict[dg.AssetKey, set[str]](set),
         set[SelectedAsset](),
@@ -59,7 +62,7 @@ def add_upstream_classes(
         columns[selected.asset.key].update(stored)
         if recorded and any(name.casefold() not in recorded for name in stored):
             has_new_columns.add(selected.asset.key)
-    traced = _trace_upstream_classes(project.graph, project.client, columns)
+    traced = _trace_upstream_classes(project.graph, project.client, columns, is_observed=is_observed)
     for asset in assets:
         if upstream := traced.get(asset.key):
             asset.notes = upstream.notes
@@ -70,7 +73,11 @@ def add_upstream_classes(
 
 
 def _trace_upstream_classes(
-    graph: AssetGraph, client: NodeClient, columns: Mapping[dg.AssetKey, Collection[str]]
+    graph: AssetGraph,
+    client: NodeClient,
+    columns: Mapping[dg.AssetKey, Collection[str]],
+    *,
+    is_observed: bool,
 ) -> dict[dg.AssetKey, UpstreamClasses]:
     """Return the classes of the given assets that have upstream assets, and of those upstream assets.
 
@@ -103,7 +110,10 @@ def _trace_upstream_classes(
         for name, more in found.classes.items():
             if not known or name in known or not name.startswith(WILDCARD):
                 classes[name].update(more)
-        passed_on[key] = defaultdict(set, {name: labels for name, labels in classes.items() if labels})
+        cleared = found.plain if is_observed else ()
+        passed_on[key] = defaultdict(
+            set, {name: labels for name, labels in classes.items() if labels and name not in cleared}
+        )
         has_classified_source = any(
             passed_on[parent] or result[parent].has_classified_source for parent in parents
         )

@@ -105,6 +105,12 @@ class LatestRecord:
     """Whether a governed step wrote the version under the rules that still apply, so that matching data complies."""
     is_refused: bool = False
     """Whether the current rules would refuse the step that wrote the version. Set only on request."""
+    is_adopted: bool = False
+    has_older_rules: bool = False
+    """Whether the rules may have changed since the version was recorded."""
+    purpose: str = ""
+    rolled_back_digest: str = ""
+    """The content digest of a newer version that was rolled back, which the store may still contain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +139,8 @@ class AdoptionCandidate:
     """Whether the project only reads the asset, and so can't rebuild it."""
     is_compacted: bool = False
     """Whether a Delta or Iceberg table has new files, but exactly the rows of its latest record."""
+    has_other_columns: bool = False
+    """Whether a table without a content hash has gained or lost columns since its latest record."""
     has_subject: bool = False
     """Whether the asset declares a data subject column, as a filter list does."""
     writes: WriteEvidence = field(default_factory=WriteEvidence)

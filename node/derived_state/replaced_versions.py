@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.attestation.state_machines.invalidation import resolve_head_version
 from comity.node.client.step_schemas import CodedReason, ColumnAnnotationSpec
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.node.core.core import CoalitionCore
@@ -17,6 +18,7 @@ from comity.node.derived_state.step_responses import convert_obligation_for_step
 from comity.node.derived_state.stricter_rules import is_refused_by_current_rules
 from comity.node.derived_state.versions import is_adopted, is_derived, list_adverse_findings
 from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
@@ -32,6 +34,22 @@ class ReplacedVersion:
     @staticmethod
     def find(core: CoalitionCore, asset: str, partition: str, realm: str) -> ReplacedVersion | None:
         records = list_latest_versions(core, asset, partition, realm)
+        return ReplacedVersion(records) if records else None
+
+    @staticmethod
+    def find_rolled_back(
+        core: CoalitionCore, asset: str, partition: str, realm: str
+    ) -> ReplacedVersion | None:
+        """Return the partition's newest version if it was rolled back. Its data may still be in the store."""
+        records = [
+            (coalition, version)
+            for coalition in core.coalitions
+            for head in coalition.store.list_heads(
+                build_head_name(asset, realm), partition, coalition=coalition.coalition
+            )
+            if resolve_head_version(coalition.record_set, head.actuation) != head.actuation
+            for version in coalition.record_set.get_all([head.actuation], MaterializationRecord)
+        ]
         return ReplacedVersion(records) if records else None
 
     @property
@@ -117,9 +135,13 @@ def describe_latest_record(
         for obligation in state.restrictions
         if obligation.code in VALUE_OBLIGATIONS
     ]
-    is_checked = not latest.list_unrecorded_coalitions() and not any(
-        is_adopted(coalition, version.body) or explain_outdated_permit(coalition, version)
-        for coalition, version in latest.records
+    has_older_rules = bool(latest.list_unrecorded_coalitions()) or any(
+        explain_outdated_permit(*record) for record in latest.records
+    )
+    was_adopted = any(is_adopted(coalition, version.body) for coalition, version in latest.records)
+    state, rolled_back = (
+        latest.records[0][1].header.governance,
+        ReplacedVersion.find_rolled_back(core, asset, partition, realm),
     )
     return LatestRecord(
         actuation=latest.records[0][1].id.hex(),
@@ -129,7 +151,13 @@ def describe_latest_record(
         columns=list(map(unescape_column_name, content.columns)),
         restrictions=restrictions,
         is_sealed=bool(latest.body.seal),
-        is_checked=is_checked,
+        is_checked=not (was_adopted or has_older_rules),
+        is_adopted=was_adopted,
+        has_older_rules=has_older_rules,
+        purpose=state.purpose if state else "",
+        rolled_back_digest=rolled_back.body.content.digest.hex()
+        if rolled_back and rolled_back.is_hashed
+        else "",
         is_refused=with_refusals and any(is_refused_by_current_rules(*record) for record in latest.records),
     )
 

@@ -80,7 +80,11 @@ def check_provable_obligations(
             if obligation not in masks
             and not _can_prove(check, replace(permitted, obligations=[*masks, obligation]))
         ]
-    return describe_unchecked_obligations(skipped)
+    has_pseudonyms = any(obligation.code == PSEUDONYM for obligation in provable)
+    return [
+        *describe_unchecked_obligations(skipped),
+        *(["the key of its pseudonyms"] if has_pseudonyms else []),
+    ]
 
 
 def describe_unchecked_obligations(obligations: Iterable[CodedReason]) -> list[str]:

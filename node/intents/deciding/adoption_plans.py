@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
@@ -37,7 +37,8 @@ class _Origin:
     """What an asset's data may have inherited from the assets upstream of it, or passes on to its readers."""
 
     partners: frozenset[str] = frozenset()
-    classes: frozenset[str] = frozenset()
+    classes: frozenset[tuple[CoalitionCore, str]] = frozenset()
+    """Asset classes, each with the coalition in which it applies."""
     is_untraced: bool = False
 
     def __or__(self, other: _Origin) -> _Origin:
@@ -75,15 +76,13 @@ class AdoptionPlanner:
         remember_lost_writes(core, known, self._realm)
         replaced = ReplacedVersion.find(core, asset, candidate.partition, self._realm)
         has_same_rows = False
+        if reason := self._explain_rollback(asset, candidate, replaced):
+            return AdoptionPlan("rebuild", reason)
         if replaced is None:
             is_lost = (asset, candidate.partition) in known.lost_writes
             reason = f"A restore lost the record of its latest write. {_REBUILD}" if is_lost else ""
         else:
-            content = replaced.body.content
-            is_match = replaced.is_hashed and (content.digest.hex(), content.size) == (
-                candidate.digest,
-                candidate.size,
-            )
+            is_match = _has_same_content(candidate, replaced)
             has_same_rows = is_match or candidate.is_compacted
             gaps = find_record_gaps(*replaced.records[0], known, only_blocking=has_same_rows)
             if not replaced.objections and _is_current(candidate, replaced, gaps, is_match=is_match):
@@ -102,6 +101,17 @@ class AdoptionPlanner:
             "adopt", has_filter_lists=any(find_filter_list_obligations(policy, asset) for policy in policies)
         )
 
+    def _explain_rollback(
+        self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion | None
+    ) -> str:
+        """Explain why data that may come from a rolled-back version can't be adopted, or return `""`."""
+        if replaced is not None and _has_same_content(candidate, replaced):
+            return ""
+        newest = ReplacedVersion.find_rolled_back(self._core, asset, candidate.partition, self._realm)
+        if newest is None:
+            return ""
+        return _explain_kept_objection(candidate, newest, has_same_rows=_has_same_content(candidate, newest))
+
     def _explain_unknown_origin(
         self, asset: str, replaced: ReplacedVersion | None, *, is_external: bool
     ) -> str:
@@ -114,11 +124,7 @@ class AdoptionPlanner:
                 f"It is derived from data of {format_truncated_list(sorted(partners))}, and no record of this asset"
                 f" lists that owner. Only a governed run can record the ownership. {fix}"
             )
-        classes = (
-            origin.classes
-            - self._list_policy_classes(asset)
-            - (replaced.data_classes if replaced else set[str]())
-        )
+        classes = {name for _, name in origin.classes} - (replaced.data_classes if replaced else set[str]())
         is_untraced = origin.is_untraced or asset in self._untraced
         if (is_untraced or classes) and (export := self._open_exports.get(asset)):
             problem = (
@@ -148,16 +154,23 @@ class AdoptionPlanner:
         origin = _Origin()
         for parent in self._parents.get(asset, ()):
             origin |= self._passed_on[parent]
-        return origin
+        # An asset inherits asset classes only in the coalitions whose policies assign it none.
+        assigning = {core for core, _ in self._list_policy_classes(asset)}
+        return replace(origin, classes=frozenset(pair for pair in origin.classes if pair[0] not in assigning))
 
     def _compute_passed_on(self, asset: str) -> _Origin:
         versions, inherited = list(self._iter_latest_versions(asset)), self._merge_parents(asset)
         partners = {find_partner_writer(self._core, asset)}.union(*(each.partner_owners for each in versions))
-        classes = self._list_policy_classes(asset).union(*(each.data_classes for each in versions))
+        classes = self._list_policy_classes(asset) | {
+            (core, name)
+            for each in versions
+            for core, record in each.records
+            for name in (record.header.governance.data_classes if record.header.governance else ())
+        }
         is_observed = bool(versions) and asset not in self._changed and all(map(_is_observed, versions))
         return _Origin(
             inherited.partners | (partners - {""}),
-            inherited.classes | (classes - _STANDARD_CLASSES),
+            inherited.classes | {pair for pair in classes if pair[1] not in _STANDARD_CLASSES},
             not is_observed and (inherited.is_untraced or asset in self._untraced),
         )
 
@@ -171,10 +184,12 @@ class AdoptionPlanner:
             if version := ReplacedVersion.find(self._core, asset, partition, self._realm):
                 yield version
 
-    def _list_policy_classes(self, asset: str) -> set[str]:
+    def _list_policy_classes(self, asset: str) -> set[tuple[CoalitionCore, str]]:
         cores = self._core.coalitions.list_active_cores()
         return {
-            rule.data_class for core in cores for rule in require_governance(core).list_asset_rules(asset)
+            (core, rule.data_class)
+            for core in cores
+            for rule in require_governance(core).list_asset_rules(asset)
         }
 
     @cached_property
@@ -196,6 +211,11 @@ class AdoptionPlanner:
         return exports
 
 
+def _has_same_content(candidate: AdoptionCandidate, version: ReplacedVersion) -> bool:
+    content = version.body.content
+    return version.is_hashed and (content.digest.hex(), content.size) == (candidate.digest, candidate.size)
+
+
 def _is_observed(version: ReplacedVersion) -> bool:
     """Check whether a governed step wrote a version, so that its record has the classes of all copied columns."""
     core, record = version.records[0]
@@ -213,7 +233,7 @@ def _is_current(
         core, record = replaced.records[0]
         is_overwritten = any(gap.kind != "view_source" for gap in gaps)
         return not is_overwritten or not (candidate.has_subject or is_adopted(core, record.body))
-    if replaced.is_hashed or candidate.digest:
+    if replaced.is_hashed or candidate.digest or candidate.has_other_columns:
         return False
     return not any(gap.is_blocking or candidate.is_external for gap in gaps)
 

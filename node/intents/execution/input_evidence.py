@@ -18,6 +18,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import build_export_terms
 from comity.node.derived_state.record_gaps import (
+    NO_KNOWN_WRITES,
     KnownWrites,
     Version,
     find_record_gaps,
@@ -43,15 +44,14 @@ def require_reliable_inputs(
     by_asset = {resolve_asset_id(core, entry.asset): entry for entry in evidence}
     known = {asset: KnownWrites.from_evidence(core, entry.writes) for asset, entry in by_asset.items()}
     outputs = {group.asset for permit in permits for group in permit.intent.body.classes}
-    for writes in known.values():
-        for permit in permits[:1]:
-            remember_lost_writes(core, writes, permit.intent.header.realm)
     is_waived = any(entry.is_waived for entry in evidence)
     export_inputs = list_export_inputs(permits) if is_waived else set[str]()
     blocking, warnings = dict[str, RecordGap](), dict[str, str]()
     for coalition, version, own_intent in _iter_inputs(permits):
         asset = version.body.asset
         entry = by_asset.get(asset)
+        if entry is not None and known[asset].lost_writes:
+            _remember_lost_inputs(coalition, version, known[asset], permits[0].intent.header.realm)
         if entry is None or asset in blocking or (entry.is_waived and asset not in export_inputs):
             continue
         if rewritten := list_view_sources(coalition, version, known[asset]) & outputs:
@@ -69,6 +69,15 @@ def require_reliable_inputs(
     if blocking:
         raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
     return list(warnings.values())
+
+
+def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWrites, realm: str) -> None:
+    """Save the lost writes to an input and to its known sources. A worker can't open a gap in any other asset."""
+    body, sources = version.body, list_view_sources(core, version, NO_KNOWN_WRITES)
+    lost = (
+        write for write in known.lost_writes if write == (body.asset, body.partition) or write[0] in sources
+    )
+    remember_lost_writes(core, KnownWrites(lost_writes=frozenset(lost)), realm)
 
 
 def list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:

@@ -120,6 +120,8 @@ BRIDGE = [
     ("GET", f"/v1/agent-credentials/{'0' * 64}"),
     ("POST", "/v1/agent-calls"),
     ("POST", "/v1/inspections"),
+    ("POST", "/v1/latest-records"),
+    ("POST", "/v1/adoption-plans"),
     ("POST", "/v1/subject-keys"),
     ("POST", "/v1/values"),
     ("POST", "/v1/challenges"),

@@ -22,7 +22,7 @@ from api_calls import (
     publish_automation_credential,
     submit_step,
 )
-from comity.node.api import bridge_routes, launch_routes
+from comity.node.api import bridge_routes, launch_routes, stored_data_routes
 from comity.node.client import (
     AbandonRunRequest,
     CheckRequest,
@@ -48,6 +48,13 @@ from comity.node.client.column_schemas import ColumnClassesRequest, ContactColum
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
+from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.client.stored_data_schemas import (
+    AdoptionCandidate,
+    LatestRecord,
+    PartitionName,
+    ProjectGraph,
+)
 from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -191,6 +198,7 @@ UNBOUNDED = {
 }
 """Every worker may read what policy covers, what partners publish, and the results and old versions of its assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
+OF_STORED_DATA = {"/v1/latest-records", "/v1/adoption-plans"}
 
 
 async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
@@ -204,8 +212,17 @@ async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
         await materialize_output(served.house, made, b"b")
         lineage: Any = await served.house.call_api(lambda its: its.get_lineage("plain/b"), "reader")
         calls = outside(answer.intent, started.start, lineage["target"])
-        routes = {route.path for each in (bridge_routes, launch_routes) for route in each.routes.operations}
-        assert routes == calls.keys() | UNBOUNDED | OF_RUNS
+        modules = (bridge_routes, launch_routes, stored_data_routes)
+        routes = {route.path for each in modules for route in each.routes.operations}
+        assert routes == calls.keys() | UNBOUNDED | OF_RUNS | OF_STORED_DATA
+        names = [PartitionName("plain/a"), PartitionName("plain/b")]
+        records = StoredDataClient(NodeClient.from_worker_access(access))
+        found = await trio.to_thread.run_sync(records.list_latest_records, names)
+        assert found == [LatestRecord(), LatestRecord("outside_of_token")]
+        with pytest.raises(NotPermittedError):
+            await trio.to_thread.run_sync(
+                records.plan_adoption, [AdoptionCandidate("plain/a")], ProjectGraph()
+            )
         for route, call in calls.items():
             with pytest.raises(NotPermittedError) as raised:
                 await ask(access, call)
