@@ -11,6 +11,7 @@ import copy
 import gc
 import importlib
 import re
+import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -541,6 +542,17 @@ class AssetLoader(AssetValueLoader):
     def __init__(self, graph: Any, instance: dg.DagsterInstance, load: LoadFunction) -> None:
         super().__init__({key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}, instance)
         self._load = load
+
+    def load_asset_value(self, *args: Any, **kwargs: Any) -> object:
+        # Dagster builds two temporary instances for the contexts of each load, which takes a fifth of a second. The
+        # contexts' resources already exist, so this loader's instance serves as well.
+        module: Any = sys.modules[dg.build_resources.__module__]
+        original = module.ephemeral_instance_if_missing
+        module.ephemeral_instance_if_missing = lambda given: original(given or self._instance)  # pyright: ignore[reportUnknownLambdaType]
+        try:
+            return super().load_asset_value(*args, **kwargs)
+        finally:
+            module.ephemeral_instance_if_missing = original
 
     def _ensure_resource_instances_in_cache(self, *args: Any, **kwargs: Any) -> None:
         super()._ensure_resource_instances_in_cache(*args, **kwargs)
