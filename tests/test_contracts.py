@@ -165,6 +165,7 @@ def test_entry_points_keep_their_targets():
         "comity.node.cli:main",
         "comity.steps.exec.governed_process:run_process",
         "comity.dagster_bridge.adoption:adopt",
+        "comity.dagster_bridge.inspection:inspect",
     ]
     assert all(callable(pkgutil.resolve_name(target)) for target in targets)
 

@@ -11,7 +11,6 @@ import copy
 import gc
 import importlib
 import re
-import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -546,7 +545,7 @@ class AssetLoader(AssetValueLoader):
     def load_asset_value(self, *args: Any, **kwargs: Any) -> object:
         # Dagster builds two temporary instances for the contexts of each load, which takes a fifth of a second. The
         # contexts' resources already exist, so this loader's instance serves as well.
-        module: Any = sys.modules[dg.build_resources.__module__]
+        module: Any = importlib.import_module("dagster._core.execution.build_resources")
         original = module.ephemeral_instance_if_missing
         module.ephemeral_instance_if_missing = lambda given: original(given or self._instance)  # pyright: ignore[reportUnknownLambdaType]
         try:

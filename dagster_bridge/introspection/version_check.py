@@ -111,6 +111,7 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "_ensure_resource_instances_in_cache": 2,
         "_resource_instance_cache": _INSTANCE_ATTRIBUTE,
     },
+    "dagster._core.execution.build_resources": {"ephemeral_instance_if_missing": 1},
     # Runs, launchers, and the queue
     "dagster:DagsterEvent": {"job_enqueue": 1},
     "dagster:DagsterInstance": {
