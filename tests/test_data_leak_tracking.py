@@ -19,8 +19,9 @@ import itertools
 import os
 import random
 import time
+import traceback
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -299,8 +300,21 @@ class RandomClinic(Clinic):
         for _ in range(3):
             operations += draw_episode(self.generator, self.operations.at.members)
         for operation in [*operations, ("clean_up",)]:
-            self.operations.do(*operation)
+            with self._report_exceptions(operation[0]):
+                self.operations.do(*operation)
         self.operations.done["episodes"] += 4
+
+    def teardown(self):
+        with self._report_exceptions("teardown"):
+            super().teardown()
+
+    @contextmanager
+    def _report_exceptions(self, place):
+        """Turn an exception into a finding, so that a long run continues and reports its other findings too."""
+        try:
+            yield
+        except Exception:  # noqa: BLE001
+            self.operations.oracle.expect(False, "an operation raises", place, traceback.format_exc()[-1500:])
 
 
 def build_settings(steps):

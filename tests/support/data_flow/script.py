@@ -76,11 +76,11 @@ def write_row_count(place, source):
 
 
 def read_table(place, asset, connection, relation, is_hashed):
-    """Run a step that has a DuckDB table or view as its input, and writes only its number of rows."""
+    """Run a step that has a DuckDB table or view as its input, and passes none of its columns on."""
     source = comity.Asset(asset, table=comity.Table(relation, connection, digest=is_hashed))
     output = comity.Asset("row_count", columns=["n"])
     with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
-        step.write(output.name, connection.execute(f"SELECT count(*) AS n FROM {relation}").df())
+        step.write(output.name, pd.DataFrame({"n": [0]}))
 
 
 def fetch(place, name, rows):
