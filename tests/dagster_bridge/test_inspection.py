@@ -13,6 +13,7 @@ from ports import find_free_ports
 from stored_projects import IS_THOROUGH, PATH_STORES, list_available_stores, open_project, parse_inspection
 from study_coalitions import APPROVED, DEFERRED, REFUSED, back_up_node, build_asset_rule
 from trusted_workload import TrustedWorkload
+from warehouses import FAKESNOW_WARNS, create_warehouse
 from workload_issuer import run_workload_issuer
 
 pytestmark = pytest.mark.slow
@@ -323,22 +324,23 @@ def test_worker_inspects_only_the_assets_in_its_scope(project, monkeypatch, kind
         assert inspect_as_worker() == {"people": "skipped", "export": "violates"}
 
 
+@FAKESNOW_WARNS
 def test_billed_warehouse_is_scanned_only_for_exports_and_restricted_tables(project):
     pytest.importorskip("fakesnow")
-    from warehouses.snowflake import started
-
+    warehouse = create_warehouse("snowflake")
     project.set_policy({"export": KEEP, "restricted": 'internal\ndrop = ["name"]'})
-    with started() as warehouse:
-        connection = warehouse.connect()
-        for name in ("plain", "export", "restricted"):
-            connection.cursor().execute(f"create table {name} as select 1 as id, 'A' as ward")
-            location = comity.Table(name, warehouse.connect)
-            project.add(name, None, "nowhere", metadata={"comity/data": location})
-        assert set(project.adopt().values()) == {"adopted"}
-        for name in project.assets:
-            connection.cursor().execute(f"update {name} set id = 2")
-        assert project.inspect_statuses() == {
-            "plain": "columns_match",
-            "export": "changed",
-            "restricted": "changed",
-        }
+    for name in ("plain", "export", "restricted"):
+        warehouse.run(f"create table {{s}}.{name} as select 1 as id, 'A' as ward")
+        project.add(name, None, "nowhere", metadata={"comity/data": warehouse.table(name)})
+    assert project.adopt() == dict.fromkeys(project.assets, "adopted")
+    assert project.inspect_statuses() == {
+        "plain": "columns_match",
+        "export": "matches",
+        "restricted": "matches",
+    }
+    warehouse.run(*(f"update {{s}}.{name} set id = 2" for name in project.assets))
+    assert project.inspect_statuses() == {
+        "plain": "columns_match",
+        "export": "changed",
+        "restricted": "changed",
+    }
