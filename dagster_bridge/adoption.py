@@ -33,7 +33,12 @@ from comity.dagster_bridge.stored_data.project import (
 from comity.dagster_bridge.stored_data.upstream_classes import UpstreamClasses, add_upstream_classes
 from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.step_schemas import StepOutcome
-from comity.node.client.stored_data_schemas import AdoptionCandidate, InspectionResult, ProjectGraph
+from comity.node.client.stored_data_schemas import (
+    AdoptionCandidate,
+    InspectionResult,
+    InspectionStatus,
+    ProjectGraph,
+)
 from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, SkippedAsset
 from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -273,7 +278,7 @@ class _Adoption:
         )
         for (selected, content), version in zip(contents.items(), versions, strict=True):
             if content.bound_by != "nothing" or content.columns:
-                status = "columns_match" if content.bound_by == "nothing" else "matches"
+                status: InspectionStatus = "columns_match" if content.bound_by == "nothing" else "matches"
                 unchecked = selected.stored.list_unchecked(output)
                 yield InspectionResult(
                     asset.name, status, selected.partition, version.actuation, unchecked=unchecked

@@ -265,7 +265,7 @@ class LakePartition(_TablePartition):
 
     @property
     def columns(self) -> Sequence[str]:
-        return self.lake.schema.names
+        return list[str](self.lake.schema.names)
 
     def matches(self, record: LatestRecord) -> bool:
         if not record.media_type or record.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):

@@ -116,7 +116,9 @@ def main() -> None:
     samples = measure_commands(options.tables, options.rounds)
     medians = {name: statistics.median(values) for name, values in samples.items()}
     metrics = [
-        build_metric(f"inspect {origin} tables", medians[f"inspect, {origin}"], "s", medians[f"adopt, {origin}"])
+        build_metric(
+            f"inspect {origin} tables", medians[f"inspect, {origin}"], "s", medians[f"adopt, {origin}"]
+        )
         for origin in ("adopted", "written")
     ]
     if not options.json:

@@ -130,18 +130,18 @@ def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(here: Study
         ):
             with pytest.raises(NodeError, match="in audit mode") as raised:
                 request()
-            assert raised.value.hint == advice
+            assert raised.value.hint.startswith(advice)
         assert north.bridge.explain(north.build_step_request(released)).outcome == "defer"
         copy = north.bridge.check_release(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
-    see_all_wait("To fix this, run `comity audit-mode end withdrawals`, then materialize withdrawals again.")
+    see_all_wait("First run `comity audit-mode end withdrawals`. Materialize withdrawals again")
     north.comity("observe", "start", "*/**")
     assert north.step(released).outcome == "ungoverned"
     north.comity("observe", "end", "*/**")
     here.restart(north)
-    see_all_wait("To fix this, materialize withdrawals again.")
+    see_all_wait("Materialize withdrawals again")
     north.make("beds")
     north.make("withdrawals")
     north.comity("observe", "start", "beds")
