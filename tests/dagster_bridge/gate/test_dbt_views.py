@@ -3,16 +3,19 @@
 import sys
 
 import dagster as dg
+import duckdb
 import pandas as pd
 import pytest
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
+import comity
 from comity.dagster_bridge.adoption import adopt
 from command_line import run_comity
 from dagster_runs import get_materialization_metadata, get_step_failure
 from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
 from dbt_processes import DBT, run_dbt
-from warehouse_clinic import materialize_governed, run_warehouse_clinic
+from study_coalitions import build_policy_toml
+from warehouse_clinic import materialize_governed, open_step, run_warehouse_clinic
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -106,3 +109,34 @@ def test_adopted_view_is_readable_only_while_its_sources_are_recorded_and_unchan
         assert run("base").success
         assert "own/base has changed" in get_step_failure(run("mart"), "study")[0]
         assert run("near", "far", "mart").success
+
+
+def test_script_is_refused_a_dbt_view_whose_source_changed(tmp_path, monkeypatch):
+    def run(*models):
+        select = [f"own/{model}" for model in models]
+        data = {
+            "own/far": comity.Table(
+                "own.far", lambda: duckdb.connect(tmp_path / "study.duckdb"), digest=False
+            )
+        }
+        defs = build_dbt_definitions(manifest)
+        assert materialize_governed(
+            node, defs.assets, select=select, resources=defs.resources, data=data
+        ).success
+
+    def read_view(**options):
+        with duckdb.connect(tmp_path / "study.duckdb") as connection:
+            view = comity.Asset("own/far", table=comity.Table("own.far", connection))
+            with open_step(node, inputs=[view], outputs=["own/report"], store=tmp_path, **options) as step:
+                step.write("own/report", step.read("own/far"))
+
+    use_forked_dbt(monkeypatch)
+    manifest = write_project(tmp_path, FILES)
+    with run_warehouse_clinic(build_policy_toml({"*/own/**": "internal\nunbound = true"}), "") as node:
+        run("base", "near", "far")
+        read_view()
+        run("base")
+        with pytest.raises(comity.ReadRefused) as refused:
+            read_view()
+        assert refused.value.codes == ["content_changed"]
+        read_view(unbound_reads="allow")
