@@ -36,7 +36,7 @@ from data_flow.list_operations import ListOperations
 from data_flow.operations import STATEMENTS, TABLES
 from data_flow.oracle import PEOPLE, SPELLINGS, Rules, format_findings
 from data_flow.stores import ASSET_VARIANTS, SHARED_VARIANTS
-from data_flow.table_episodes import FIXED_EPISODES, draw_episode
+from data_flow.table_episodes import FIXED_EPISODES, draw_episodes
 from data_flow.view_operations import ViewOperations
 from dbt_locations import use_forked_dbt
 from in_process_nodes import create_short_temp_dir
@@ -297,8 +297,7 @@ class RandomClinic(Clinic):
             return
         if not self.operations.oracle.trail:
             self.operations.do("begin")
-        for _ in range(3):
-            operations += draw_episode(self.generator, self.operations.at.members)
+        operations += draw_episodes(self.generator, self.operations.at.members, 3)
         for operation in [*operations, ("clean_up",)]:
             with self._report_exceptions(operation[0]):
                 self.operations.do(*operation)

@@ -128,10 +128,11 @@ FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 """The episodes that CI runs, by the deployment's number of coalitions."""
 
 
-def draw_episode(random, members):
-    """Draw an episode, using the `random.Random` instance `random`."""
-    draw = random.choices((_draw_table_episode, _draw_list_episode, _draw_view_episode), (20, 2, 1))[0]
-    return draw(random, members)
+def draw_episodes(random, members, count):
+    """Return the operations of `count` episodes under new rules, drawn with the `random.Random` instance `random`."""
+    draws = random.choices((_draw_table_episode, _draw_list_episode, _draw_view_episode), (20, 2, 1), k=count)
+    operations = [("change_rules", _draw_rules(random, listed=False))]
+    return operations + [operation for draw in draws for operation in draw(random, members)]
 
 
 def _draw_rules(random, *, listed):
@@ -149,9 +150,9 @@ def _draw_rules(random, *, listed):
 def _draw_table_episode(random, members):
     names = [name for name, table in STORED_TABLES.items() if table.member in members]
     name = random.choice(names + ["derived"] * 2 * ("derived" in names))
-    episode = [("change_rules", _draw_rules(random, listed=random.random() < 0.2))] * (random.random() < 0.3)
+    episode = [("change_rules", _draw_rules(random, listed=random.random() < 0.2))] * (random.random() < 0.2)
     if random.random() < 0.8:
-        episode.append(("prepare", name))
+        episode += [("prepare", name), *[_draw_use(random, name)] * (random.random() < 0.3)]
     for _ in range(random.randint(1, 3)):
         episode += _draw_change(random, name)
         if random.random() < 0.3:
@@ -162,6 +163,9 @@ def _draw_table_episode(random, members):
             source = STORED_TABLES[name].source
             episode.append(("adopt", *[source] * bool(source and random.random() < 0.3), name))
     episode += [_draw_use(random, name), ("compare_claims",), ("end_audit_mode",)]
+    if random.random() < 0.4:
+        # Whatever has happened, rebuilding the table must make it usable again.
+        episode += [("prepare", name), _draw_use(random, name)]
     return episode + [("report",)] * (random.random() < 0.05)
 
 
