@@ -306,8 +306,8 @@ class LakeOutput:
             self._require_same_pseudonym_keys(previous, require_recorded_keys=True)
             if tag == self._compute_restrictions_tag(lake):
                 permitted = with_obligations_satisfied(permitted)
-            require_no_pseudonyms(lake.schema.names, permitted)
             measurement = self._check_all_rows(measurement, lake, permitted)
+            require_no_pseudonyms(lake.schema.names, permitted)
         except UnwritableError as exc:
             raise build_unwritable_error(
                 exc.cause.code,

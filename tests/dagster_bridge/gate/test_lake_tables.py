@@ -20,6 +20,7 @@ from dagster_polars import PolarsDeltaIOManager
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager, adoption, govern
 from comity.dagster_bridge.introspection import lake_managers
+from comity.dagster_bridge.stored_data import project as stored_project
 from comity.node.client import NodeClient, NodeUnreachableError
 from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE
 from dagster_runs import get_materialization_metadata, get_step_failure
@@ -267,7 +268,7 @@ def test_table_modified_between_verification_and_load_is_refused(project):
 def adopt(here, monkeypatch):
     definitions = dg.Definitions([here.asset()], resources={"io_manager": here.manager})
     definitions = govern(definitions, home=here.node.home, code_root=CODE, purpose="study")
-    monkeypatch.setattr(adoption, "import_definitions", lambda *_: (definitions, CODE))
+    monkeypatch.setattr(stored_project, "import_definitions", lambda *_: (definitions, CODE))
     return adoption.adopt({"home": str(here.node.home), "select": here.stored.asset}, lambda _: None)
 
 
