@@ -35,6 +35,7 @@ from comity.dagster_bridge.gate.output_stores import (
 from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
 from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
 from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
+from comity.dagster_bridge.gate.upload_inputs import verify_upload_inputs
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
@@ -713,7 +714,7 @@ class GovernedStep(StepLifecycle):
         An input remains unverified in these cases:
 
         - `govern` was called with `unbound_reads="allow"`.
-        - The input declares no location.
+        - The input declares no location, unless the step uploads it and its IO manager can hash it.
         - The location is a database table, but the digest in the input's record was computed from something else, such
           as a value in an IO manager.
 
@@ -728,6 +729,9 @@ class GovernedStep(StepLifecycle):
         locations = {name: self.get_declared_location(context, keys[name]) for name in to_verify}
         for name, location in locations.items():
             self._verify_at_location(context, keys[name], location)
+        undeclared = [keys[name] for name, location in locations.items() if location is None]
+        if undeclared and self.unbound.reads != "allow":
+            verify_upload_inputs(self, context, undeclared)
         self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":
             names = sorted(self.unverified_inputs)

@@ -94,7 +94,7 @@ class RecordOracle:
         if not self.expect(record, "data without a record is read", place, asset):
             return
         self.expect(record.id not in known.failed, "a version with a failed check is read", place, asset)
-        if is_read_hashed(table, record, reader):
+        if record.is_hashed:
             self.expect(record.matches(rows), "changed data is read despite its hash", place, rows)
             return
         self.expect(record.id not in known.audited, "unhashed data is read after audit mode", place, rows)
@@ -119,7 +119,7 @@ class RecordOracle:
 
     def check_upload(self, table, record, rows, sent, reader):
         """Check that an upload sent no email address if the policy is closed, except after an invisible edit."""
-        is_invisible = record and not is_read_hashed(table, record, reader) and not record.matches(rows)
+        is_invisible = record and not record.is_hashed and not record.matches(rows)
         if self.oracle.own.closed and not is_invisible:
             era = "" if record and record.rules.closed else " that was recorded under an open policy"
             self.oracle.check_no_leaks(sent, Rules(email="rule"), f"{reader} of {table.store}{era}")
@@ -179,11 +179,6 @@ class RecordOracle:
         """Check whether the node has been told something that suggests that `record` is outdated."""
         known = self.known[table.member]
         return record.id in known.audited | known.overwritten | known.found_changed
-
-
-def is_read_hashed(table, record, reader):
-    """Check whether a reader compares a hash. With `deps`, that takes a declared location such as a `comity.Table`."""
-    return record.is_hashed and (reader != "upload (deps)" or table.store == "duckdb")
 
 
 def list_filled_columns(rows):
