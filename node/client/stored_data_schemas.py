@@ -99,7 +99,7 @@ class LatestRecord:
     media_type: str = ""
     columns: list[str] = field(default_factory=list[str])
     restrictions: list[CodedReason] = field(default_factory=list[CodedReason])
-    """The masks and row filters that were applied to the data or to its inputs."""
+    """The masks, row filters, and group sizes that were applied to the data or to its inputs."""
     is_sealed: bool = False
     is_checked: bool = False
     """Whether a governed step wrote the version under the rules that still apply, so that matching data complies."""

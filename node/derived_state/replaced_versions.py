@@ -20,8 +20,7 @@ from comity.node.derived_state.versions import is_adopted, is_derived, list_adve
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PLAIN
-from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.decision_inputs.column_classes import PLAIN, WITHOUT_CLASS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
@@ -133,7 +132,7 @@ def describe_latest_record(
         for state in states
         if state is not None
         for obligation in state.restrictions
-        if obligation.code in VALUE_OBLIGATIONS
+        if obligation.code != WITHOUT_CLASS
     ]
     has_older_rules = bool(latest.list_unrecorded_coalitions()) or any(
         explain_outdated_permit(*record) for record in latest.records

@@ -28,7 +28,7 @@ def require_no_pseudonyms(names: Sequence[str], permitted: PermittedOutput) -> N
 
 
 def require_restrictions_kept(restrictions: Iterable[CodedReason], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if a record lists a mask or filter that checking the permit wouldn't prove.
+    """Raise `UnwritableError` if a record lists a restriction that checking the permit wouldn't prove.
 
     A new record inherits these `restrictions` from the replaced one, so it would state them without evidence.
     """

@@ -126,6 +126,15 @@ def test_classes_and_restrictions_survive_or_the_asset_is_skipped(project, start
     assert "mask" in project.adopt("masked")["masked"]
 
 
+def test_changed_rows_do_not_inherit_a_group_size_that_nothing_checks(project):
+    project.set_policy({"counts": 'internal\nmin_group = { by = ["ward"], size = 2 }'})
+    project.add("counts", build_table(1, 2))
+    assert project.run().success
+    project.set_policy({"counts": "internal"})
+    project.edit("counts", build_table(1))
+    assert project.adopt()["counts"] != "adopted"
+
+
 def test_asset_with_its_own_class_inherits_none_and_is_adoptable(project, start):
     start({"people": "health", "export": "outgoing"})
     project.add("people", build_table(1))
