@@ -4,21 +4,29 @@ A truncated source file yields a valid but nearly empty list, which would put ev
 exports. The node therefore compares a list with its baselines, which `node/intents/execution/list_uses.py` maintains.
 A loss is computed, and never stored, so it also appears and disappears when a version of the list is rolled back.
 
+An export that was written during a loss is *suspect*. That fact is stored, because the export still contains the people
+after the list is corrected. It ends when the export is written again with a complete list, or the loss is confirmed.
+
 Only production versions are compared. The node compares hashes, and never sees a person's ID.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.list_loss_schemas import ListLoss
+from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.record_gaps import Version, list_latest_versions
+from comity.node.derived_state.versions import find_original_version
 from comity.node.messages.escaping import quote_for_shell
-from comity.node.node_dir.list_baselines import ListBaseline, ListHistory, read_list_histories
+from comity.node.node_dir.list_baselines import IncompleteList, ListBaseline, ListHistory, read_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries, read_index_header
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -34,18 +42,134 @@ CHANGE_ID_CHARS: Final = 8
 
 
 def list_unconfirmed_losses(core: CoalitionCore, home: NodeDirectory) -> list[ListLoss]:
-    """List the unconfirmed loss of each opt-out list that the current rules use.
+    """List the unconfirmed losses of the opt-out lists in use, followed by earlier losses that have suspect exports.
 
     Raises:
         `ConfigError`: if the baselines cannot be read.
     """
     histories = read_list_histories(home)
     in_use = histories.keys() & find_opt_out_lists(core) if histories else ()
-    versions = (find_latest_list_version(core, asset) for asset in sorted(in_use))
-    losses = (
-        find_list_loss(core, home, histories[version.asset], version) for version in versions if version
+    losses: list[ListLoss] = []
+    for asset, history in sorted(histories.items()):
+        latest = find_latest_list_version(core, asset) if asset in in_use else None
+        current, earlier = split_list_losses(core, home, asset, history, latest)
+        losses += [current, *earlier] if current else earlier
+    return losses
+
+
+def split_list_losses(
+    core: CoalitionCore,
+    home: NodeDirectory,
+    asset: str,
+    history: ListHistory,
+    latest: MaterializationRecord | None,
+) -> tuple[ListLoss | None, list[ListLoss]]:
+    """Return the loss of a list's latest version, and the earlier losses that need a separate confirmation."""
+    current = find_list_loss(core, home, history, latest) if latest is not None else None
+    if current is None or latest is None:
+        return None, _list_losses_in_exports(core, home, asset, history.incomplete)
+    covered = [used for used in history.incomplete if is_part_of_loss(home, used, current, latest)]
+    losses = _list_losses_in_exports(core, home, asset, covered)
+    if exports := sorted({export for loss in losses for export in loss.exports}):
+        message = f"{current.message} {_describe_suspect_exports(core, exports)}"
+        current = replace(current, message=message, exports=exports)
+    others = [used for used in history.incomplete if used not in covered]
+    return current, _list_losses_in_exports(core, home, asset, others)
+
+
+def is_part_of_loss(
+    home: NodeDirectory, used: IncompleteList, loss: ListLoss, latest: MaterializationRecord
+) -> bool:
+    """Check whether an incomplete version has the same loss as the latest version, or has all of its entries."""
+    if used.change == loss.change or used.index == latest.subjects:
+        return True
+    if latest.subjects is None:
+        return False
+    comparison = compare_indexes(home, latest.subjects, used.index)
+    return count_index_entries(home, latest.subjects) == (comparison[0] if comparison is not None else 0)
+
+
+def _list_losses_in_exports(
+    core: CoalitionCore, home: NodeDirectory, asset: str, incomplete: Iterable[IncompleteList]
+) -> list[ListLoss]:
+    """List the losses of a list's incomplete versions that still have suspect exports."""
+    losses: dict[str, ListLoss] = {}
+    for used in incomplete:
+        exports = {
+            export
+            for export, partitions in used.exports.items()
+            if any(is_latest_written_with(core, used, export, key, PRODUCTION) for key in partitions)
+        }
+        if not exports:
+            continue
+        names = sorted(exports.union(losses[used.change].exports if used.change in losses else ()))
+        message = (
+            f"Generation {used.generation} of the opt-out list {format_local_asset_name(core, asset)}"
+            f" {'lacked' if used.is_compared else 'may have lacked'} {used.lost:,} of the"
+            f" {used.earlier_entries:,} entries in generation {used.earlier_generation}."
+        )
+        losses[used.change] = ListLoss(
+            asset,
+            used.change,
+            used.generation,
+            used.earlier_generation,
+            used.earlier_entries,
+            used.lost,
+            used.is_compared,
+            f"{message} {_describe_suspect_exports(core, names)}",
+            _format_confirm_command(core, home, asset, used.change),
+            names,
+        )
+    return list(losses.values())
+
+
+def _describe_suspect_exports(core: CoalitionCore, exports: list[str]) -> str:
+    names = format_truncated_list([format_local_asset_name(core, export) for export in exports])
+    return (
+        f"These exports were written without those entries, so they may contain people who opted out: {names}."
+        " Materialize them again with the complete list."
     )
-    return [loss for loss in losses if loss is not None]
+
+
+def is_latest_written_with(
+    core: CoalitionCore, used: IncompleteList, asset: str, partition: str, realm: str
+) -> bool:
+    """Check whether the version of a partition that a step would read now was written with an incomplete list."""
+    versions = list_latest_versions(core, asset, partition, realm)
+    return any(_is_written_with(coalition, used, version) for coalition, version in versions[:1])
+
+
+def _is_written_with(core: CoalitionCore, used: IncompleteList, version: Version) -> bool:
+    generations = used.exports.get(version.body.asset, {}).get(version.body.partition)
+    if not generations:
+        return False
+    # An adoption creates a generation without filtering the data again.
+    written = find_original_version(core, version)
+    return written.header.realm == PRODUCTION and written.body.generation in generations
+
+
+def iter_incomplete_lists(
+    core: CoalitionCore, histories: Mapping[str, ListHistory], version: Version
+) -> Iterator[tuple[str, IncompleteList]]:
+    """Yield the ID and the incomplete version of each opt-out list that makes a version of an export suspect."""
+    for asset, history in histories.items():
+        yield from ((asset, used) for used in history.incomplete if _is_written_with(core, used, version))
+
+
+def describe_suspect_export(
+    core: CoalitionCore, label: str, asset: str, used: IncompleteList
+) -> tuple[str, str]:
+    """Return the message and the advice for the export `label`, which was written with an incomplete list."""
+    name = format_local_asset_name(core, asset)
+    message = (
+        f"The export {label} may contain people who opted out. It was written with generation {used.generation} of"
+        f" the opt-out list {name}, which {'had' if used.is_compared else 'may have'} lost most of its entries."
+    )
+    advice = (
+        f"Materialize {label} again with the complete list. If the change was intended, have the node's operator"
+        f" run `comity policy confirm-list {quote_for_shell(name)} {used.change}`."
+    )
+    return message, advice
 
 
 def find_opt_out_lists(core: CoalitionCore) -> set[str]:
@@ -94,15 +218,11 @@ def find_list_loss(
     name = format_local_asset_name(core, version.asset)
     message = (
         f"The opt-out list {name} has lost {lost:,} of the {earlier.entries:,} entries that it had in"
-        f" version {earlier.generation}, so it doesn't filter those people out anymore."
+        f" generation {earlier.generation}, so it doesn't filter those people out anymore."
         if fingerprint
-        else f"The opt-out list {name} may have lost entries. It can't be compared with version"
-        f" {earlier.generation}, which had {earlier.entries:,} entries, because that version's index is"
+        else f"The opt-out list {name} may have lost entries. It can't be compared with generation"
+        f" {earlier.generation}, which had {earlier.entries:,} entries, because that generation's index is"
         " missing or was built with a different key."
-    )
-    command = (
-        f"comity policy confirm-list {quote_for_shell(name)} {change}"
-        f" --home {quote_for_shell(home.path.absolute())}"
     )
     return ListLoss(
         version.asset,
@@ -113,7 +233,14 @@ def find_list_loss(
         lost,
         bool(fingerprint),
         f"{message} If the list is incomplete, correct it and materialize it again.",
-        command,
+        _format_confirm_command(core, home, version.asset, change),
+    )
+
+
+def _format_confirm_command(core: CoalitionCore, home: NodeDirectory, asset: str, change: str) -> str:
+    return (
+        f"comity policy confirm-list {quote_for_shell(format_local_asset_name(core, asset))} {change}"
+        f" --home {quote_for_shell(home.path.absolute())}"
     )
 
 

@@ -104,7 +104,7 @@ from comity.node.intents.execution import (
 )
 from comity.node.intents.execution.input_evidence import require_reliable_inputs
 from comity.node.intents.execution.inspection_results import remember_failed_starts
-from comity.node.intents.execution.list_uses import track_new_version
+from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
@@ -137,6 +137,11 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
         is_audit_mode = is_step_in_audit_mode(at.core, body)
         is_strict = config.require_published_rules and not is_audit_mode
         warnings, causes = at.project_rules.check_step(at.core, body, is_strict=is_strict)
+        stops_on_loss = config.stop_on_opt_out_loss and not is_audit_mode
+        list_warnings, list_causes = check_suspect_inputs(
+            at.core, at.dependencies.home, body, stops_on_loss=stops_on_loss
+        )
+        warnings, causes = [*warnings, *list_warnings], [*causes, *list_causes]
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
@@ -309,10 +314,10 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )
-        response.warnings.extend(track_new_version(at.core, home, bytes.fromhex(response.actuation)))
+        versions = [bytes.fromhex(version.actuation) for version in (response, *response.also)]
+        response.warnings.extend(track_new_versions(at.core, home, versions))
         if not is_shared():
             return response
-        versions = [bytes.fromhex(version.actuation) for version in (response, *response.also)]
         try:
             for core in list_sharing_coalitions(at.core, asset):
                 shares.save_partitioning(

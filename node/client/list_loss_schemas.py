@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +27,8 @@ class ListLoss:
     """A human-readable description of the change."""
     command: str
     """The command that confirms the change."""
+    exports: list[str] = field(default_factory=list[str])
+    """The IDs of the exports whose latest version was written without the entries, which may be back by now."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,9 @@ from typing import Literal, TypeAlias, TypedDict
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.stored_data_schemas import GapKind, InspectionStatus
 
-WarningCode: TypeAlias = Literal["gap", "inspection_failed", "stricter_rules", "no_record", "not_inspected"]
+WarningCode: TypeAlias = Literal[
+    "gap", "inspection_failed", "stricter_rules", "no_record", "not_inspected", "incomplete_list"
+]
 
 
 class GapEntry(TypedDict):
@@ -61,8 +63,8 @@ class StoredDataWarning(TypedDict):
 
     code: WarningCode
     """`gap` for a blocking gap, `inspection_failed`, `stricter_rules` if the current policy would restrict the version
-    more than its permit did, `no_record` for an export without a record, or `not_inspected` for an adopted export
-    whose data has not been inspected.
+    more than its permit did, `no_record` for an export without a record, `not_inspected` for an adopted export
+    whose data has not been inspected, or `incomplete_list` if it was written while an opt-out list had lost entries.
     """
     asset: str
     """The fully qualified asset ID."""

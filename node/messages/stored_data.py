@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 _CAVEATS: Final = {
     "inspection_failed": "Warning: the latest inspection of the stored data failed.",
+    "incomplete_list": "Warning: the stored data may contain people who opted out.",
     "gap": "Warning: the stored data may have been overwritten since then.",
     "stricter_rules": "Warning: the stored data may not comply with the current policy.",
     "not_inspected": "Warning: the stored rows have not been inspected.",

@@ -36,11 +36,31 @@ class ListBaseline(msgspec.Struct, frozen=True):
     exports: tuple[str, ...] = ()
 
 
+class IncompleteList(msgspec.Struct, frozen=True):
+    """A version of an opt-out list that had an unconfirmed loss when exports were written with it.
+
+    Attributes:
+        change: The ID with which to confirm the loss. The other numbers describe the loss, as in `ListLoss`.
+        exports: The generations that were written with this version, by asset ID and partition key. They are retained
+            after the export is written again, because a rollback can make one of them the latest again.
+    """
+
+    generation: int
+    index: bytes
+    change: str
+    earlier_generation: int
+    earlier_entries: int
+    lost: int
+    is_compared: bool
+    exports: dict[str, dict[str, list[int]]] = {}
+
+
 class ListHistory(msgspec.Struct, frozen=True):
-    """An opt-out list's baselines, oldest first, and the generation that an operator confirmed last."""
+    """An opt-out list's baselines, oldest first, its last confirmed generation, and its incomplete versions."""
 
     baselines: tuple[ListBaseline, ...] = ()
     confirmed: int = 0
+    incomplete: tuple[IncompleteList, ...] = ()
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

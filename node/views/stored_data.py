@@ -12,6 +12,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from comity.node.access_checks.list_losses import describe_suspect_export, iter_incomplete_lists
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.export_schemas import ExportsResponse
 from comity.node.client.problems import LISTED_NAMES_MAX
@@ -40,9 +41,12 @@ from comity.node.derived_state.stricter_rules import explain_stricter_rules
 from comity.node.derived_state.versions import is_adopted
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.messages.inspections import describe_findings, format_age
+from comity.node.node_dir.list_baselines import read_list_histories
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_domain_assets
 from comity.node.views.exports import list_exports
+from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -109,6 +113,7 @@ def _iter_version_warnings(
     asset, partition = version.body.asset, version.body.partition
     if version.member != core.identity.member:
         return
+    yield from _warn_if_list_was_incomplete(core, version)
     for gap in find_record_gaps(core, version, only_blocking=True):
         yield _build_warning("gap", asset, partition, gap.message, gap.advice)
     active = core.coalitions.list_active_cores() if checks_policy else ()
@@ -123,6 +128,19 @@ def _iter_version_warnings(
         yield _build_warning("stricter_rules", asset, partition, message, f"Materialize {label} again.")
     if is_exported:
         yield from _warn_if_not_inspected(core, version)
+
+
+def _warn_if_list_was_incomplete(core: CoalitionCore, version: Version) -> list[StoredDataWarning]:
+    try:
+        histories = {} if core.home is None else read_list_histories(NodeDirectory(core.home))
+    except ConfigError:
+        return []  # The node's health status reports the unreadable file.
+    asset, partition = version.body.asset, version.body.partition
+    descriptions = (
+        describe_suspect_export(core, _format_label(core, asset, partition), *found)
+        for found in iter_incomplete_lists(core, histories, version)
+    )
+    return [_build_warning("incomplete_list", asset, partition, *texts) for texts in descriptions]
 
 
 def _warn_if_not_inspected(core: CoalitionCore, version: Version) -> list[StoredDataWarning]:

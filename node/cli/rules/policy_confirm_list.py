@@ -30,7 +30,9 @@ def confirm_list(
 
     If a list that is used with `without_listed` has lost more than half of its entries, and at least ten,
     since an export last used it, Comity warns until you confirm the change or the entries are back. If
-    `stop_on_opt_out_loss` is set in node.toml, the steps that use the list fail instead.
+    `stop_on_opt_out_loss` is set in node.toml, the steps that use the list fail instead. The same applies
+    to steps that read an export that was written in the meantime, until you materialize that export again
+    with the complete list or confirm the change.
 
     Without CHANGE, the command confirms nothing. It shows the changes that need confirmation, and exits with
     status 1 if there are any. It also exits with status 1 if CHANGE is not the list's current change, for
@@ -45,7 +47,7 @@ def confirm_list(
         show_lines(
             {"confirmed": [asdict(loss)], "unconfirmed": []},
             at.as_json,
-            f"Confirmed the change to {name}. Later versions will be compared with version {loss.generation}.",
+            f"Confirmed the change in generation {loss.generation} of {name}.",
         )
         return
     losses = fetch_list_losses(signing.create_reader_client())

@@ -7,7 +7,7 @@ even after the export has moved on, so a rerun can't clear the warning. Only an 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -15,20 +15,29 @@ import structlog
 from msgspec.structs import replace
 
 from comity.node.access_checks.list_losses import (
+    describe_suspect_export,
     find_latest_list_version,
     find_list_loss,
     find_opt_out_lists,
     format_loss_warning,
+    is_latest_written_with,
+    is_part_of_loss,
     measure_loss,
+    split_list_losses,
 )
 from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
-from comity.node.client.problems import RequestRefusedError
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
+from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import compute_crossing_key
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.versions import list_records_across_coalitions
+from comity.node.intents.drafting.credentials_and_tickets import predict_environment
+from comity.node.intents.drafting.drafts import is_about_existing_data, resolve_output_asset_ids
 from comity.node.intents.drafting.filter_lists import find_filter_list_version
+from comity.node.messages.escaping import quote_if_needed
 from comity.node.node_dir.list_baselines import (
+    IncompleteList,
     ListBaseline,
     ListHistory,
     read_list_histories,
@@ -84,13 +93,55 @@ def check_opt_out_list(
     return [warning] if warning else []
 
 
-def track_new_version(core: CoalitionCore, home: NodeDirectory, version_id: bytes) -> list[str]:
-    """Record which opt-out lists a committed version used, and return a warning if it is a list that has lost entries.
+def check_suspect_inputs(
+    core: CoalitionCore, home: NodeDirectory, request: StepRequest, *, stops_on_loss: bool
+) -> tuple[list[str], list[CodedReason]]:
+    """Return the warnings for a step that reads suspect exports, and the causes that refuse the step.
 
-    Problems with the baselines are returned as warnings too, because the version is already recorded.
+    A step that writes the export or its list is never refused, because that is how the export gets corrected. An input
+    without a partition key counts as reading all partitions.
     """
-    core = core.coalitions.find_core_with_record(version_id, core)
-    version = core.record_set.get(version_id, MaterializationRecord)
+    if not request.inputs or is_about_existing_data(request):
+        return [], []
+    try:
+        histories = read_list_histories(home)
+    except ConfigError as exc:
+        return [str(exc)], []
+    incomplete = [(asset, used) for asset, history in histories.items() for used in history.incomplete]
+    if not incomplete:
+        return [], []
+    realm = predict_environment(core, request.credential, request.ticket)
+    outputs, inputs = set(resolve_output_asset_ids(core, request).values()), dict[str, set[str]]()
+    for entry in request.inputs:
+        inputs.setdefault(resolve_asset_id(core, entry.asset), set()).add(entry.partition)
+    warnings, causes = list[str](), list[CodedReason]()
+    for asset, used in incomplete:
+        for export in sorted(inputs.keys() & used.exports.keys()):
+            read = (key for key in used.exports[export] if inputs[export] & {key, ""})
+            suspect = [key for key in read if is_latest_written_with(core, used, export, key, realm)]
+            if not suspect:
+                continue
+            label = format_local_asset_name(core, export)
+            if any(suspect):
+                label += f" (partitions: {format_truncated_list([quote_if_needed(key) for key in suspect])})"
+            message = " ".join(describe_suspect_export(core, label, asset, used))
+            if stops_on_loss and not outputs & {asset, export}:
+                causes.append(CodedReason("list_loss_unconfirmed", {"asset": export}, message=message))
+            else:
+                warnings.append(message)
+    return warnings, causes
+
+
+def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Sequence[bytes]) -> list[str]:
+    """Record which opt-out lists an output used, and return a warning if the output is a list that has lost entries.
+
+    Problems with the baselines are returned as warnings too, because the versions are already recorded.
+
+    Args:
+        version_ids: The versions that one request committed, which have the same asset and permit.
+    """
+    core = core.coalitions.find_core_with_record(version_ids[0], core)
+    version = core.record_set.get(version_ids[0], MaterializationRecord)
     if version is None or version.header.realm != PRODUCTION:
         return []
     body = version.body
@@ -99,6 +150,7 @@ def track_new_version(core: CoalitionCore, home: NodeDirectory, version_id: byte
     try:
         for asset in sorted(applied):
             if used := find_filter_list_version(core, body.intent, asset):
+                _record_suspect_versions(core, home, used[1].body, version_ids)
                 _record_use(core, home, used[1].body, [body.asset])
         is_list = body.subjects and not body.partition and body.asset in find_opt_out_lists(core)
         warning = _describe_loss(core, home, body) if is_list else ""
@@ -110,6 +162,9 @@ def track_new_version(core: CoalitionCore, home: NodeDirectory, version_id: byte
 def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListConfirmationRequest) -> ListLoss:
     """Make an opt-out list's latest version the baseline of all of its exports, and return the confirmed loss.
 
+    The exports that were written during that loss are no longer suspect. Confirming a loss that the list has since
+    recovered from clears only its exports, and changes no baseline.
+
     Raises:
         `RequestRefusedError`: `not_found` if the list has no unconfirmed loss, or `list_loss_unconfirmed` if its loss
             is not the one that the operator reviewed.
@@ -118,18 +173,62 @@ def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListCon
     asset = resolve_asset_id(core, request.asset)
     histories, latest = read_list_histories(home), find_latest_list_version(core, asset)
     history, name = histories.get(asset, ListHistory()), format_local_asset_name(core, asset)
-    loss = find_list_loss(core, home, history, latest) if latest is not None else None
     baseline = _build_baseline(home, latest) if latest is not None else None
-    if loss is None or baseline is None:
+    current, earlier = split_list_losses(core, home, asset, history, latest if baseline else None)
+    pending = [current, *earlier] if current else earlier
+    if not pending:
         raise RequestRefusedError("not_found", f"{name} has no change that is waiting for confirmation.", 404)
-    if request.change != loss.change:
+    loss = next((each for each in pending if each.change == request.change), None)
+    if loss is None:
         message = f"Nothing was confirmed, because {request.change} is not the current change to {name}."
-        raise RequestRefusedError("list_loss_unconfirmed", message, 409, format_loss_warning(loss))
-    exports = tuple(sorted({export for old in history.baselines for export in old.exports}))
-    histories[asset] = ListHistory((replace(baseline, exports=exports),), baseline.generation)
+        raise RequestRefusedError("list_loss_unconfirmed", message, 409, format_loss_warning(pending[0]))
+    if loss is current and baseline is not None and latest is not None:
+        exports = tuple(sorted({export for old in history.baselines for export in old.exports}))
+        remaining = tuple(
+            used for used in history.incomplete if not is_part_of_loss(home, used, loss, latest)
+        )
+        histories[asset] = ListHistory((replace(baseline, exports=exports),), baseline.generation, remaining)
+    else:
+        remaining = tuple(used for used in history.incomplete if used.change != loss.change)
+        histories[asset] = replace(history, incomplete=remaining)
     write_list_histories(home, histories)
     log.info("list_loss_confirmed", asset=asset, generation=loss.generation, lost=loss.lost)
     return loss
+
+
+def _record_suspect_versions(
+    core: CoalitionCore, home: NodeDirectory, version: MaterializationRecord, version_ids: Sequence[bytes]
+) -> None:
+    """Mark an export's new versions as suspect if `version`, the list that filtered them, has an unconfirmed loss."""
+    history = _load_history(core, home, version.asset)
+    used = next((old for old in history.incomplete if old.generation == version.generation), None)
+    if used is None:
+        # Entries that were added to the list while the step was running were not lost.
+        latest = find_latest_list_version(core, version.asset) or version
+        earlier = tuple(
+            old
+            for old in history.baselines
+            if old.generation < version.generation or version.generation == latest.generation
+        )
+        loss = find_list_loss(core, home, ListHistory(earlier), version)
+        if loss is None or version.subjects is None:
+            return
+        used = IncompleteList(
+            version.generation,
+            version.subjects,
+            loss.change,
+            loss.earlier_generation,
+            loss.earlier_entries,
+            loss.lost,
+            loss.is_compared,
+        )
+    for record in core.record_set.get_all(version_ids, MaterializationRecord):
+        generations = used.exports.setdefault(record.body.asset, {}).setdefault(record.body.partition, [])
+        if record.body.generation not in generations:
+            generations.append(record.body.generation)
+    others = (old for old in history.incomplete if old.generation != used.generation)
+    updated = replace(history, incomplete=(*others, used))
+    write_list_histories(home, read_list_histories(home) | {version.asset: updated})
 
 
 def _describe_loss(core: CoalitionCore, home: NodeDirectory, version: MaterializationRecord) -> str:
@@ -143,7 +242,7 @@ def _describe_loss(core: CoalitionCore, home: NodeDirectory, version: Materializ
     earlier = (old for old in history.baselines if old.generation < version.generation != latest.generation)
     if any(measure_loss(home, old, version) for old in earlier):
         return (
-            f"This step uses version {version.generation} of the opt-out list"
+            f"This step uses generation {version.generation} of the opt-out list"
             f" {format_local_asset_name(core, version.asset)}, which lacked most of the list's entries and"
             " has been replaced. Start a new run."
         )

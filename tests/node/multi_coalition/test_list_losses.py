@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable
 from contextlib import closing
@@ -160,7 +161,8 @@ def test_each_export_has_its_own_baseline(here: StudyHarness) -> None:
     write_list(clinic, range(200, 400))
     export(clinic)
     write_list(clinic, range(100))
-    assert list_losses(clinic) == [(200, 200)]
+    # The second loss is the one that the export was written with.
+    assert list_losses(clinic) == [(200, 200), (100, 100)]
     assert not write_list(clinic, range(400))
     assert not any((export(clinic), list_problems(clinic)))
 
@@ -199,6 +201,80 @@ def test_setting_stops_exports_and_agents_before_they_write(here: StudyHarness) 
     confirm(clinic)
     assert not export(clinic)
     assert agent.query_rows(sql) == [(200,)]
+
+
+def list_stored_warnings(member: StudyMember, name: str = "released") -> list[str]:
+    return re.findall(r"'code': '(incomplete_list)'", str(member.comity("why", name)))
+
+
+def test_setting_stops_a_step_that_reads_a_suspect_export(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    write_list(clinic, range(20))
+    export(clinic)
+    write_list(clinic, ())
+    assert clinic.step("upload", "released").warnings == []
+    export(clinic)
+    update_node_config(clinic, stop_on_opt_out_loss=True)
+    here.restart(clinic)
+    for entries in ((), range(20)):
+        write_list(clinic, entries)
+        refused = clinic.step("upload", "released")
+        assert (refused.outcome, [cause.code for cause in refused.causes]) == ("refuse", [STOPPED])
+    for output in ("released", "people"):
+        assert clinic.step(output, "released").outcome != "refuse"
+    export(clinic)
+    allowed = clinic.step("upload", "released")
+    assert (allowed.outcome != "refuse", allowed.warnings, list_problems(clinic)) == (True, [], [])
+
+
+def test_export_stays_suspect_after_the_list_is_restored(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    write_list(clinic, range(20))
+    export(clinic)
+    write_list(clinic, ())
+    export(clinic)
+    export(clinic, "second")
+    assert not write_list(clinic, range(20))
+    assert [loss.exports for loss in fetch_list_losses(clinic.reader())] == [
+        [f"{NORTH}/released", f"{NORTH}/second"]
+    ]
+    assert clinic.step("upload", "released").warnings
+    assert list_stored_warnings(clinic)
+
+    export(clinic)
+    assert not any((clinic.step("upload", "released").warnings, list_stored_warnings(clinic)))
+    # Confirming a different loss doesn't clear the other export.
+    write_list(clinic, range(5))
+    confirm(clinic)
+    assert clinic.step("upload", "second").warnings
+    (problem,) = list_problems(clinic)
+    assert confirm(clinic, problem["command"])["confirmed"][0]["exports"] == [f"{NORTH}/second"]
+    assert not any((clinic.step("upload", "second").warnings, list_problems(clinic)))
+
+
+def test_suspect_export_is_tracked_per_partition(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+
+    def write_partitions(*keys: str) -> None:
+        outputs = [
+            OutputSpec("released", partition=key, columns=["patient_id"], reversible=True) for key in keys
+        ]
+        request = clinic.build_step_request(outputs)
+        client = RetryingClient(clinic.bridge, 0.0)
+        lifecycle = StepLifecycle(client, request, client.submit_step(request))
+        lifecycle.start(lifecycle.response.outputs, has_read=False)
+        tables = {AssetPartition(("released",), key): pa.table({"patient_id": ["zq-east-1"]}) for key in keys}
+        store = Files(clinic.home / "../data", versions=0)
+        with closing(StagedOutput(lifecycle, store, tables, lambda _: DeclaredColumns())) as output:
+            output.write()
+
+    write_list(clinic, range(20))
+    write_partitions("a")
+    write_list(clinic, ())
+    write_partitions("b", "c", "d")
+    write_list(clinic, range(20))
+    write_partitions("b")
+    assert [key for key in "abcd" if clinic.step("upload", f"released@{key}").warnings] == ["c", "d"]
 
 
 def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(here: StudyHarness) -> None:
