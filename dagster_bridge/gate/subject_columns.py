@@ -63,7 +63,10 @@ def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -
     """
     key = context.step.step_output_named(output_name).properties.asset_key
     if key is not None and SUBJECT in get_asset_metadata(context, key):
-        text = "Comity: No subject index was created for %s, because no policy is enforced for it."
+        text = (
+            "Comity: No subject index was created for %s, because no policy is enforced for it. Before it can serve as"
+            " an opt-out or consent list, materialize or adopt it under an enforced policy."
+        )
         context.log.warning(text, key.to_user_string())
 
 

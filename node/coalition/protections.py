@@ -227,7 +227,7 @@ class AssetProtections:
             yield (
                 f"write only {_format_column_list(self._allowlist)}"
                 if self._allowlist
-                else "block it until its columns are listed in `keep`"
+                else "block any table that it returns until its columns are listed in `keep`"
             )
         if weaker is None:
             if self._allowlist != ():

@@ -15,6 +15,7 @@ from comity.node.maintenance.doctor_findings import (
     DoctorFinding,
     build_ok_finding,
     build_skipped_finding,
+    build_warning_finding,
 )
 from comity.node.messages.inspections import format_age
 
@@ -37,7 +38,8 @@ def check_stored_data(context: DoctorContext) -> Iterator[DoctorFinding]:
         else:
             counts = status["inspected"]
             failed = sum(counts.get(failure, 0) for failure in FAILED_INSPECTIONS)
-            yield build_ok_finding(
+            build_finding = build_warning_finding if failed else build_ok_finding
+            yield build_finding(
                 "inspection",
                 f"The last inspection was {format_age(status['inspected_at'], status['now'])}. Assets with a result:"
                 f" {sum(counts.values())}. Failed: {failed}."
@@ -46,7 +48,7 @@ def check_stored_data(context: DoctorContext) -> Iterator[DoctorFinding]:
                 " `comity inspect`.",
             )
             yield from (DoctorFinding(**problem) for problem in status["problems"])
-            if not status["problems"]:
+            if not status["problems"] and not failed:
                 limit = f" Assets whose newer partitions were not checked: {status['partly_checked']}."
                 yield build_ok_finding(
                     "stored_data",

@@ -36,6 +36,7 @@ from comity.node.derived_state.unclassified_assets import (
     may_be_unclassified,
 )
 from comity.node.derived_state.undeclared_columns import compute_column_classes
+from comity.node.derived_state.versions import find_original_version
 from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case
@@ -277,8 +278,9 @@ def _collect_input_assets(core: CoalitionCore) -> set[str]:
     """
     input_assets = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
     for coalition in core.coalitions.list_active_cores():
+        # An adoption's only input is the version that it replaces.
         versions = (
-            version
+            find_original_version(coalition, version)
             for asset in _list_own_assets(coalition)
             if (version := _get_latest_version(coalition, asset))
         )

@@ -186,7 +186,7 @@ def _match_existing_columns(
         raise build_unwritable_error(
             "columns_changed",
             f"The new table does not match the existing table in the database: it {' and '.join(parts)}."
-            " Return the same columns, or alter the existing table first.",
+            " Drop or add those columns in the existing table first, or return the same columns as before.",
         )
     required = [
         name for name, source in sources.items() if source in withheld and name in existing_table.required

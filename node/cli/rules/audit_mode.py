@@ -41,6 +41,11 @@ _OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungo
 _GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
 """Assets share one report entry if these fields are equal across all of their reasons."""
 _END_COMMAND_PREFIX: Final = "comity audit-mode end "
+_NEXT_STEPS: Final = (
+    "Data written in audit mode is unrestricted, and has no record. In a Dagster project, run `comity policy review`"
+    " to settle each export's columns and `comity adopt '*'` to record the data that complies. Then materialize the"
+    " assets that it skips."
+)
 _DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
 NODE_WAIT_S: Final = 30.0
 """The maximum time to wait for a node that has locked its store but isn't responding, because it is starting or
@@ -136,7 +141,10 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
         )
     print_warnings(warnings, strict=False)
     value = {"patterns": list(setting.patterns), "warnings": warnings}
-    show_lines(value, at.as_json, _describe_audit_mode_setting(value["patterns"]))
+    lines = [_describe_audit_mode_setting(value["patterns"])]
+    if not enable and setting != previous_setting:
+        lines.append(_NEXT_STEPS)
+    show_lines(value, at.as_json, *lines)
 
 
 def _sign_change(signing: SigningContext) -> str:
