@@ -77,15 +77,16 @@ def find_record_gaps(
     """
     if version.member != core.identity.member:
         return []
-    asset = version.body.asset
-    found: list[tuple[GapKind, str]] = [(kind, asset) for kind in _iter_overwrites(core, version, known)]
-    found += [("view_source", source) for source in sorted(set(_iter_changed_sources(core, version, known)))]
+    overwrites = list(_iter_overwrites(core, version, known))
+    gaps = [_describe_gap(core, version, kind) for kind in overwrites]
+    changes = {source: change for source, change in _iter_view_sources(core, version, known) if change}
+    gaps += [_describe_view_gap(core, version, *change) for change in sorted(changes.items())]
     if not only_blocking:
         if _has_unfinished_start(core, version, except_intent):
-            found.append(("unfinished_start", asset))
-        if _predates_restore(core, version) and ("lost_write", asset) not in found:
-            found.append(("restore", asset))
-    return [_describe_gap(core, version, kind, culprit) for kind, culprit in found]
+            gaps.append(_describe_gap(core, version, "unfinished_start"))
+        if _predates_restore(core, version) and "lost_write" not in overwrites:
+            gaps.append(_describe_gap(core, version, "restore"))
+    return gaps
 
 
 def has_record_gap(core: CoalitionCore, version: Version, kind: GapKind) -> bool:
@@ -251,10 +252,6 @@ def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites)
     return {asset for asset, _ in _iter_view_sources(core, version, known)}
 
 
-def _iter_changed_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[str]:
-    return (asset for asset, is_changed in _iter_view_sources(core, version, known) if is_changed)
-
-
 def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
     """Return the sources that a view's project declares, or `None` if the version isn't known to be a view."""
     facts = _find_facts(core, version) if version.body.content.bound_by else None
@@ -269,8 +266,11 @@ def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWr
 
 def _iter_view_sources(
     core: CoalitionCore, version: Version, known: KnownWrites
-) -> Iterator[tuple[str, bool]]:
-    """Yield each source of a view and of the views that it reads, and whether it may have changed since then."""
+) -> Iterator[tuple[str, GapKind | None]]:
+    """Yield each source of a view and of the views that it reads, with the reason why it may have changed, if any.
+
+    The reason is the source's own gap, or `view_source` if the source has a newer version or no record.
+    """
     pending, seen = [(core, version)], set[bytes]()
     while pending:
         coalition, view = pending.pop()
@@ -284,13 +284,13 @@ def _iter_view_sources(
                 recorded.setdefault(source.body.asset, []).append(source)
         for asset in sorted({*recorded, *declared} - {view.body.asset}):
             latest, is_changed = _compare_source(coalition, view, asset, recorded.get(asset, ()))
-            is_changed = (
-                is_changed
-                or any(any(_iter_overwrites(owner, source, known)) for owner, source in latest)
-                or (_predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known))
-            )
-            yield asset, is_changed
-            pending += [] if is_changed else latest
+            changes: list[GapKind] = [kind for pair in latest for kind in _iter_overwrites(*pair, known)]
+            if _predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known):
+                changes.append("lost_write")
+            if is_changed:
+                changes.append("view_source")
+            yield asset, next(iter(changes), None)
+            pending += [] if changes else latest
 
 
 def _compare_source(
@@ -349,32 +349,42 @@ def _is_written_after(source: tuple[CoalitionCore, Version], view: tuple[Coaliti
 # Messages
 
 
-def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind, culprit: str) -> RecordGap:
-    name, other = format_local_asset_name(core, version.body.asset), format_local_asset_name(core, culprit)
-    label = f"{name} (partition {version.body.partition})" if version.body.partition else name
+_OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
+    "audit_mode": "may have been overwritten in audit mode since its latest record",
+    "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
+    "view_source": "has changed since the view was recorded, or has no record",
+}
+
+
+def _format_label(core: CoalitionCore, version: Version) -> str:
+    name = format_local_asset_name(core, version.body.asset)
+    return f"{name} (partition {version.body.partition})" if version.body.partition else name
+
+
+def _describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapKind) -> RecordGap:
+    name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
+    message = f"{_format_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
+    first = f"If {other} has no record, materialize or adopt it first."
+    if change != "view_source":
+        first = f"Materialize {other} first, or adopt it if it is external."
+    advice = f"Materialize {name} again, and select any intermediate views in the same run. {first}"
+    return RecordGap("view_source", source, message, advice)
+
+
+def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
+    asset, label = version.body.asset, _format_label(core, version)
+    name = format_local_asset_name(core, asset)
     rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
-    if kind == "view_source":
-        message = (
-            f"{label} is a view, and its source {other} has changed since the view was recorded, has no record,"
-            " or may have been overwritten in audit mode or before a restore."
-        )
-        advice = (
-            f"Materialize {name} again, and select any intermediate views in the same run. If {other} has no"
-            " record or has been in audit mode, materialize or adopt it first."
-        )
-    elif kind == "audit_mode":
-        message = f"{label} may have been overwritten in audit mode since its latest record."
+    if kind == "audit_mode":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
             f"{rebuild} Include any upstream assets that were in audit mode, for example by selecting"
             f" {'*' + name!r}."
         )
-        if core.read_audit_mode().covers(culprit):
+        if core.read_audit_mode().covers(asset):
             advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
     elif kind == "lost_write":
-        message = (
-            f"{label} was materialized after the node's backup, and the restored node has no record of that"
-            " version."
-        )
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
             f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
             f" affected too, select {'*' + name!r}."
@@ -387,4 +397,4 @@ def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind, culprit:
             f"The node was restored after the latest record of {label}, so it may have lost a later one."
         )
         advice = rebuild
-    return RecordGap(kind, culprit, message, advice)
+    return RecordGap(kind, asset, message, advice)

@@ -15,7 +15,6 @@ from comity.node.maintenance.doctor_findings import (
     DoctorFinding,
     build_ok_finding,
     build_skipped_finding,
-    build_warning_finding,
 )
 from comity.node.messages.inspections import format_age
 
@@ -38,21 +37,22 @@ def check_stored_data(context: DoctorContext) -> Iterator[DoctorFinding]:
         else:
             counts = status["inspected"]
             failed = sum(counts.get(failure, 0) for failure in FAILED_INSPECTIONS)
-            build_finding = build_warning_finding if failed else build_ok_finding
-            yield build_finding(
-                "inspection",
-                f"The last inspection was {format_age(status['inspected_at'], status['now'])}. Assets with a result:"
-                f" {sum(counts.values())}. Failed: {failed}."
-                if status["inspected_at"]
-                else "No current version has been inspected. To compare stored data with its records, use"
-                " `comity inspect`.",
-            )
+            # Failed inspections and their ages are among the node's health problems.
+            if not status["inspected_at"]:
+                text = (
+                    "No current version has been inspected. To check the stored data, use `comity inspect`."
+                )
+                yield build_ok_finding("inspection", text)
+            elif not failed:
+                age = format_age(status["inspected_at"], status["now"])
+                text = f"The last inspection was {age}. Assets with a result: {sum(counts.values())}. None failed."
+                yield build_ok_finding("inspection", text)
             yield from (DoctorFinding(**problem) for problem in status["problems"])
-            if not status["problems"] and not failed:
+            if not status["problems"]:
                 limit = f" Assets whose newer partitions were not checked: {status['partly_checked']}."
                 yield build_ok_finding(
                     "stored_data",
-                    "No enforced asset is known to have been written since its latest record."
+                    "No enforced asset has a gap from audit mode, a changed view, or a restore."
                     + limit * bool(status["partly_checked"]),
                 )
             return
