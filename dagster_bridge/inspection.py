@@ -94,8 +94,10 @@ class _Inspection:
         for name in self.project.records.report_inspections(
             [self.results[each] for each in results.values()]
         ):
-            del self.results[results[name]]
-            self.skipped[results[name].asset] = "a step was writing it during the inspection"
+            # A write explains a changed or unreadable table, but not a violation, and it may have been killed.
+            if self.results[results[name]].status in ("changed", "unreadable"):
+                del self.results[results[name]]
+                self.skipped[results[name].asset] = "a step was writing it during the inspection"
 
     def _predict_permits(self, partitions: Sequence[SelectedPartition]) -> None:
         """Have the node evaluate the policy for each partition, with the classes that its columns inherit."""

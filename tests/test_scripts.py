@@ -56,6 +56,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "grow",
         "hierarchy",
         "home",
+        "inspect",
         "lineage",
         "log",
         "pool",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import cast
 
 import dagster as dg
@@ -18,10 +19,11 @@ from comity.dagster_bridge.introspection.lake_managers import get_lake_manager_k
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, list_context_partitions
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
 from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
-from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, FileMissingError, MeasuredVersion
 
 
 def verify_upload_inputs(
@@ -85,7 +87,13 @@ def _try_to_measure(
 
 def _measure_stored(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion:
     if isinstance(manager, VerifyingIOManager):
-        return manager.kept(context)
+        try:
+            return manager.kept(context)
+        except FileMissingError:
+            raise
+        except ComityError:
+            # Comity can read whatever it wrote, so this matches no record.
+            return replace(UNBOUND, bound_by="")
     (partition,) = list_context_partitions(context)
     lake = open_lake_snapshot(manager, context, partition) if get_lake_manager_kind(manager) else None
     return lake.measure_content() if lake is not None else measure_with_manager(manager, context)[0]

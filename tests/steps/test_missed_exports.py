@@ -232,7 +232,9 @@ def test_pivot_table_messages_hide_email_names_and_warn_about_wildcard(project, 
     project.write("listed", PEOPLE[["ward"]].assign(**dict.fromkeys(PEOPLE.email[:6], 1)))
     assert "allowlist: 6 columns named like an email address" in caplog.text
     assert "zorb" not in caplog.text
-    assert "no longer block it until" in project.publish({"*/out/pivot": 'outgoing\nkeep = ["*"]'})
+    assert "no longer block any table that it returns until" in project.publish(
+        {"*/out/pivot": 'outgoing\nkeep = ["*"]'}
+    )
 
 
 @pytest.mark.slow

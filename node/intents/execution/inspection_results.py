@@ -130,8 +130,12 @@ def _save_result(core: CoalitionCore, result: InspectionResult, realm: str, repo
 def _is_being_written(core: CoalitionCore, slot: tuple[str, str, str, int], version: Version | None) -> bool:
     intent = core.record_set.get(version.body.intent, Intent) if version is not None else None
     since, own_intents = (intent.header.at, [intent.id]) if intent is not None else (0, [])
+    restores = core.restore_state.read_restores()[-1:]
     return any(
-        start.id not in core.failed_starts and start.header.at > core.clock.now() - WRITE_DURATION_MAX_S
+        start.id not in core.failed_starts
+        and start.header.at > core.clock.now() - WRITE_DURATION_MAX_S
+        # A partner may return a start from before a restore without its result.
+        and all(restore.is_before_record(start.record) for restore in restores)
         for start in iter_unfinished_starts(core, slot, since, own_intents)
     )
 

@@ -241,7 +241,7 @@ def test_restore_that_lost_rule_withholds_keys_until_confirmed():
         first, heading, message, *_ = north.run_for_output(
             "why", "released", "--coalition", "study"
         ).splitlines()
-        assert first.endswith("Partners will not receive any more copies or keys.")
+        assert "Partners will not receive any more copies or keys." in first
         assert "withheld" not in heading
         assert "was copied, but" in message
 

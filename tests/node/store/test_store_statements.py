@@ -54,6 +54,10 @@ def all_statements(store: Store) -> list[str]:
         store.list_withheld("a.example/b", skip=0, limit=1)
         store.list_observations()
         store.list_observations("a.example/b")
+        store.find_worst_inspection(X, "a.example/b", None, 1)
+        store.find_worst_inspection(X, "a.example/b", "p", 1)
+        store.count_inspections(X, "production", None, 1)
+        store.count_inspections(X, "production", "a.example/b", 1)
     for text in written:
         assert "{}" not in text or any(query.startswith(text.split("{}")[0]) for query in asked), text
     return [text for text in written if "{}" not in text] + asked
@@ -80,6 +84,10 @@ def test_query_plans_have_no_unexpected_table_scans(path: Path) -> None:
         "SCAN datasets",
         # Once an hour, to erase old values. Only their lengths are read.
         "SCAN withheld",
+        # The doctor and the metrics count all results, and the node caches the counts.
+        "SCAN inspections",
+        # A partial index of the results without a record, whose number is limited.
+        "SCAN inspections USING INDEX inspections_unrecorded",
         # `comity withheld` sorts them by the times of their intents.
         "SCAN withheld USING INDEX sqlite_autoindex_withheld_1",
     }

@@ -36,6 +36,7 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
         "made_at": 1_800_000_000,
         "member": NORTH,
         "adopted": adopted,
+        "generation": 1,
         "bound": True,
         "rows": 1,
         "size": 1,

@@ -95,7 +95,11 @@ class RecordOracle:
             return
         self.expect(record.id not in known.failed, "a version with a failed check is read", place, asset)
         if record.is_hashed:
-            self.expect(record.matches(rows), "changed data is read despite its hash", place, rows)
+            # With `deps`, a deleted file isn't hashed, and there is nothing to send.
+            is_absent = not rows and reader == "upload (deps)"
+            self.expect(
+                record.matches(rows) or is_absent, "changed data is read despite its hash", place, rows
+            )
             return
         self.expect(record.id not in known.audited, "unhashed data is read after audit mode", place, rows)
         # A script has no event log, so it depends on a Dagster step having reported the lost write.
@@ -158,7 +162,9 @@ class RecordOracle:
         if not rows and not record:
             return (None,)
         if not rows:
-            return PROBLEM_STATUSES if record.rows else (*PROBLEM_STATUSES, "matches", "columns_match")
+            # Without a hash, nothing shows that a table has lost its rows.
+            is_visible = record.rows and record.is_hashed
+            return PROBLEM_STATUSES if is_visible else (*PROBLEM_STATUSES, "matches", "columns_match")
         if not record:
             return ("changed", "violates")
         has_changed = (

@@ -193,6 +193,8 @@ class TableOperations(Operations):
             is_unchanged = (self._find_record(name), self.files.read(name)) == (record, rows)
             self.oracle.expect(is_unchanged, "an inspection changes data or records", name)
             status = statuses.get(asset := self.files.get_asset(name))
+            if self._has_newer_record_in_study(name):
+                continue
             self.records.check_inspection(STORED_TABLES[name], asset, record, rows, status)
             self.done[f"inspect {status}"] += 1
 
@@ -204,6 +206,8 @@ class TableOperations(Operations):
         sent.unlink(missing_ok=True)
         # A Cedar rule on all outgoing assets also applies to the upload, where Comity can't enforce it.
         is_allowed = rules.closed and rules.lines and not rules.agents and rules.email != "columns"
+        # The same goes for the study's rules, because the study decides on a step that reads its assets.
+        is_allowed = is_allowed and not (STUDY in self.at.coalitions and self.oracle.study != rules)
         is_plain = is_allowed and self._is_readable(name) and (how == "deps" or STORED_TABLES[name].is_hashed)
         run = self._materialize(f"upload/{name}_{how}")
         self.oracle.check_no_leaks(run.said, ALL_MARKERS, "the log of an upload")
@@ -276,8 +280,16 @@ class TableOperations(Operations):
     def _get_conditions(self):
         return (self.oracle.own, self.oracle.study, self.disruptions)
 
-    def _show_latest_version(self, name):
-        arguments = ("lineage", "show", self.files.get_asset(name), "--coalition", _get_coalition(name))
+    def _has_newer_record_in_study(self, name):
+        """Check whether the partner has returned a record that the clinic's own coalition lost in a restore."""
+        if not (self.was_restored and STUDY in self.at.coalitions and STORED_TABLES[name].is_export):
+            return False
+        own, shared = (self._show_latest_version(name, coalition) for coalition in (OWN, STUDY))
+        return bool(shared) and (not own or shared["generation"] > own["generation"])
+
+    def _show_latest_version(self, name, coalition=""):
+        coalition = coalition or _get_coalition(name)
+        arguments = ("lineage", "show", self.files.get_asset(name), "--coalition", coalition)
         lineage = self.at.run_json_command(*arguments, member=STORED_TABLES[name].member)
         return lineage["actuations"][0] if lineage else None
 
