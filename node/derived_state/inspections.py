@@ -95,7 +95,9 @@ def summarize_inspections(core: CoalitionCore) -> InspectionSummary:
     realm = get_default_environment(core)
     counts = core.store.count_inspections(core.coalition, realm, None, _get_expiry_cutoff(core))
     prefix = build_head_name("", realm)
-    worst = {name.removeprefix(prefix): STATUSES_BY_RANK[rank] for name, rank, _, _ in sorted(counts)}
+    worst: dict[str, InspectionStatus] = {
+        name.removeprefix(prefix): STATUSES_BY_RANK[rank] for name, rank, _, _ in sorted(counts)
+    }
     statuses: dict[str, InspectionStatus] = {
         asset: status
         for asset, status in worst.items()

@@ -79,7 +79,9 @@ def find_record_gaps(
         return []
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [_describe_gap(core, version, kind) for kind in overwrites]
-    changes = {source: change for source, change in _iter_view_sources(core, version, known) if change}
+    changes: dict[str, GapKind] = {
+        source: change for source, change in _iter_view_sources(core, version, known) if change
+    }
     gaps += [_describe_view_gap(core, version, *change) for change in sorted(changes.items())]
     if not only_blocking:
         if _has_unfinished_start(core, version, except_intent):

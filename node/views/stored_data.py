@@ -367,8 +367,9 @@ def collect_exports_with_warnings(core: CoalitionCore) -> Iterator[ExportsRespon
 def iter_inspection_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
     """Yield one health problem for each failed inspection status, worst first. This reads no records."""
     statuses = summarize_inspections(core).statuses
-    for failure in (status for status in reversed(STATUSES_BY_RANK) if status in FAILED_INSPECTIONS):
-        if assets := [asset for asset, status in statuses.items() if status == failure]:
+    for failure in reversed(STATUSES_BY_RANK):
+        assets = [asset for asset, status in statuses.items() if status == failure]
+        if assets and failure in FAILED_INSPECTIONS:
             sentence = (
                 f'The latest inspection result of these assets is "{INSPECTION_LABELS[failure]}":'
                 f" {_format_names(core, assets)}."
