@@ -111,7 +111,9 @@ def summarize_inspections(core: CoalitionCore) -> InspectionSummary:
 
 def merge_summaries(summaries: Sequence[InspectionSummary]) -> InspectionSummary:
     """Merge the summaries of several coalitions, counting an asset only once if more than one of them governs it."""
-    statuses = {asset: status for summary in summaries for asset, status in summary.statuses.items()}
+    statuses: dict[str, InspectionStatus] = {
+        asset: status for summary in summaries for asset, status in summary.statuses.items()
+    }
     return InspectionSummary(statuses, max((summary.newest_at for summary in summaries), default=0))
 
 
