@@ -213,7 +213,9 @@ async def test_version_is_retained_and_released_only_after_approval(place: Path)
         await north.run("observe", "start", "plain/withdrawn")
         assert await north.copied() == 6
         await north.run("observe", "end", "plain/withdrawn")
-        assert "the list plain/withdrawn may have changed without a record" in await north.run("release", "list")
+        assert "the list plain/withdrawn may have changed without a record" in await north.run(
+            "release", "list"
+        )
         await north.make("plain/withdrawn")
         await north.make()
         await approve("--yes")
