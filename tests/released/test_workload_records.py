@@ -1,8 +1,11 @@
 """Tests that Comity 0.5.0 accepts the records, sidecars, and bundles of a version that a workload committed."""
 
 import json
+import re
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +20,7 @@ from comity.node.client import (
     StepRequest,
 )
 from comity.node.node_dir.config import read_config, write_config
+from comity.node.store.tables import iter_schema_statements
 from command_line import run_comity
 from in_process_nodes import build_clean_environment
 from memory_coalition import NORTH, SOUTH
@@ -28,6 +32,7 @@ from workload_issuer import run_workload_issuer
 
 pytestmark = pytest.mark.slow
 RELEASE, ASSET = "ff3d8104", f"{NORTH}/plain/a"
+RELEASED_SCHEMA = 8
 COMITY = (sys.executable, "-P", "-m", "comity.node.cli")
 
 
@@ -42,6 +47,17 @@ def released_environment(tmp_path):
     return build_clean_environment(PYTHONPATH=str(tmp_path / "src"))
 
 
+def revert_to_released_schema(home):
+    """Remove the empty tables that later releases added, because the current code created this node's store."""
+    for path in home.rglob("*"):
+        if not path.is_file() or not path.read_bytes().startswith(b"SQLite format 3"):
+            continue
+        with closing(sqlite3.connect(path)) as store, store:
+            for table in re.findall(r"CREATE TABLE (\w+)", "".join(iter_schema_statements(RELEASED_SCHEMA))):
+                store.execute(f"DROP TABLE {table}")
+            store.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (str(RELEASED_SCHEMA),))
+
+
 def commit_version(client):
     step = StepRequest("dagster", "run", "a", "job", DIGEST, [OutputSpec(ASSET)], purpose="study")
     intent = client.submit_step(replace(step, context=CONTEXT, wait_s=30.0)).intent
@@ -54,6 +70,7 @@ def test_released_node_and_verifier_accept_workload_observations(released_enviro
         new, old = members.values()
         new.kill()
         old.kill()
+        revert_to_released_schema(old.home)
         config, listen = new.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
         write_config(config, replace(read_config(config), workers_listen=listen), replace=True)
         new.start()
