@@ -238,7 +238,8 @@ def test_restore_that_lost_rule_withholds_keys_until_confirmed():
         here.change_policy("home", [north], UNSEALED_POLICY, obliges("fixed(columns=name)"))
         with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.read_as_institute()
-        first, heading, message, *_ = north.run_for_output(
+        # The second line warns that the stored data may not comply with the stricter policy.
+        first, _, heading, message, *_ = north.run_for_output(
             "why", "released", "--coalition", "study"
         ).splitlines()
         assert "Partners will not receive any more copies or keys." in first
