@@ -5,6 +5,7 @@ They cover intents, audit mode, reads, starts, results, checks, copies, and part
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Final, Literal
@@ -345,7 +346,9 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
 async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Response:
     """Report that a step failed."""
     await at.authorize_request(body)
-    await at.service.call(remember_failed_starts, at.core, parse_hex_id(body.intent, "intent"))
+    # A node that sends no events has always accepted a report whose ID is malformed.
+    with contextlib.suppress(RequestRefusedError):
+        await at.service.call(remember_failed_starts, at.core, parse_hex_id(body.intent, "intent"))
     if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
     return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, body)
