@@ -20,7 +20,6 @@ from comity.dagster_bridge.introspection.step_facts import (
     list_output_partitions,
 )
 from comity.node.client import CheckRequest, NodeClient, NodeError
-from comity.node.client.verification_withdrawals import format_withdraw_command
 from comity.protocol.serialization.name_escaping import AssetPartitionKey, unescape_asset_names
 from comity.steps.lifecycle.errors import build_node_unavailable_error
 from comity.steps.tables.formats import build_unwritable_error
@@ -137,6 +136,8 @@ class CheckReporter:
                 context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)
             return
         if context is not None:
+            from comity.node.client.verification_withdrawals import format_withdraw_command
+
             for failure in response.remaining_failures:
                 context.log.warning(
                     "Comity: Check %s passed, but its earlier failure still blocks %s. The node can't withdraw that"

@@ -13,7 +13,6 @@ from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, get_out
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import iter_sibling_op_inputs
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
-from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
 from comity.steps.project_stores.stored_content import resolve_declared_location
@@ -65,6 +64,8 @@ def check_output_for_copies(
         from comity.steps.tables.table_inspection import inspect_table_value
 
         if is_engine_output(step, context, key, value) and not isinstance(value, Query):
+            from comity.steps.engines.reading import load_comparison_sample
+
             with step.tables.open_table(context, key) as target:
                 return load_comparison_sample(target)
         manager, location = (

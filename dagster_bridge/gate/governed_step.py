@@ -35,7 +35,6 @@ from comity.dagster_bridge.gate.output_stores import (
 from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
 from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
 from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
-from comity.dagster_bridge.gate.upload_inputs import verify_upload_inputs
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
@@ -731,6 +730,8 @@ class GovernedStep(StepLifecycle):
             self._verify_at_location(context, keys[name], location)
         undeclared = [keys[name] for name, location in locations.items() if location is None]
         if undeclared and self.unbound.reads != "allow":
+            from comity.dagster_bridge.gate.upload_inputs import verify_upload_inputs
+
             verify_upload_inputs(self, context, undeclared)
         self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":

@@ -7,7 +7,6 @@ from collections.abc import Generator
 
 from comity.node.client import NodeError
 from comity.node.client.problems import format_truncated_list
-from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.serialization.name_escaping import (
     has_member_prefix,
@@ -27,6 +26,8 @@ def name_unrecorded_partitions(step: StepLifecycle | None) -> Generator[None]:
         asset, first = exc.details.get("input", ""), exc.details.get("partition")
         if step is None or not first or exc.codes != ["lineage_missing"] or has_member_prefix(asset):
             raise
+        from comity.node.client.stored_data_client import StoredDataClient
+
         names = [PartitionName(asset, spec.partition) for spec in step.request.inputs if spec.asset == asset]
         missing = {first}
         with contextlib.suppress(NodeError):

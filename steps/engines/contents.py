@@ -27,7 +27,6 @@ from comity.steps.enforcement.export_checks import ContactFindings, get_columns_
 from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR, find_unrestrictable_columns
 from comity.steps.enforcement.obligations import CountObligation, build_invalid_column_error
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
-from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.restricting import add_person_id_column, count_rows_below_minimum
 from comity.steps.engines.table import TableName
@@ -75,6 +74,8 @@ class EngineRows(TableToCheck):
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
         """Scan the permitted columns for PII in SQL. Nothing is found if the adapter doesn't support scanning."""
+        from comity.steps.engines.contact_search import scan_rows_for_pii
+
         names = get_columns_to_scan(self.get_allowed_columns(permitted), permitted)
         return (
             (scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted)) or {})

@@ -35,7 +35,6 @@ from comity.steps.engines.contents import (
     require_digest_setting_allowed,
 )
 from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, Engine
-from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
@@ -160,6 +159,8 @@ def inspect_table_after_step(
         `UnwritableError`: if the table doesn't exist, or contains more than the permit allows.
         `EngineFailedError`: if the engine fails.
     """
+    from comity.steps.engines.postgresql_statistics import clear_statistics
+
     engine = target.engine
     require_checkable(permitted, ())
     with _open_inspection_transaction(target, permitted):
