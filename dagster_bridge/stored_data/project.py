@@ -27,14 +27,13 @@ from comity.dagster_bridge.io_managers.governed_io_manager import PREVIEW
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.selection import iter_asset_selections
-from comity.dagster_bridge.stored_data.partitions import (
-    EmptyPartitionError,
-    EnginePartition,
+from comity.dagster_bridge.stored_data.engine_partitions import EnginePartition
+from comity.dagster_bridge.stored_data.loaded_partitions import (
     LakePartition,
-    StoredPartition,
     open_declared_partition,
     open_managed_partition,
 )
+from comity.dagster_bridge.stored_data.partitions import EmptyPartitionError, StoredPartition
 from comity.node.client import (
     ColumnAnnotationSpec,
     NodeClient,

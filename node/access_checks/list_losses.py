@@ -23,8 +23,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.filter_lists import find_latest_list_records
-from comity.node.derived_state.record_gaps import Version, list_latest_versions
-from comity.node.derived_state.versions import find_original_version
+from comity.node.derived_state.versions import Version, find_original_version, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import IncompleteList, ListBaseline, ListHistory, read_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory

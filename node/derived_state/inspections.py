@@ -19,7 +19,7 @@ from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTIO
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.export_entries import is_retired
-from comity.node.derived_state.record_gaps import list_latest_versions
+from comity.node.derived_state.versions import list_latest_versions
 from comity.node.store.head_names import build_head_name
 from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import InspectionRow

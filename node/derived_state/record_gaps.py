@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -20,24 +20,21 @@ from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.stored_data_schemas import GapKind, RecordGap, WriteEvidence
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import find_latest_heads, list_effective_heads
-from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
+from comity.node.derived_state.gap_descriptions import describe_gap, describe_view_gap
+from comity.node.derived_state.unfinished_starts import has_unfinished_start
 from comity.node.derived_state.versions import (
+    Version,
     find_original_version,
     get_version_record,
     is_adopted,
-    list_intent_execution_records,
+    list_latest_versions,
     list_records_across_coalitions,
 )
-from comity.node.messages.escaping import quote_for_shell
 from comity.node.store.state_rows import VersionFactsRow
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
-
-Version: TypeAlias = VerifiedRecord[MaterializationRecord]
-LATER_INTENTS_MAX: Final = 16
-"""The number of an asset's newest intents that are searched for an unfinished start."""
+from comity.protocol.bodies.execution import MaterializationRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,16 +75,16 @@ def find_record_gaps(
     if version.member != core.identity.member:
         return []
     overwrites = list(_iter_overwrites(core, version, known))
-    gaps = [_describe_gap(core, version, kind) for kind in overwrites]
+    gaps = [describe_gap(core, version, kind) for kind in overwrites]
     changes: dict[str, GapKind] = {
         source: change for source, change in _iter_view_sources(core, version, known) if change
     }
-    gaps += [_describe_view_gap(core, version, *change) for change in sorted(changes.items())]
+    gaps += [describe_view_gap(core, version, *change) for change in sorted(changes.items())]
     if not only_blocking:
-        if _has_unfinished_start(core, version, except_intent):
-            gaps.append(_describe_gap(core, version, "unfinished_start"))
+        if has_unfinished_start(core, version, except_intent):
+            gaps.append(describe_gap(core, version, "unfinished_start"))
         if _predates_restore(core, version) and "lost_write" not in overwrites:
-            gaps.append(_describe_gap(core, version, "restore"))
+            gaps.append(describe_gap(core, version, "restore"))
     return gaps
 
 
@@ -144,19 +141,6 @@ def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None
     return row if row is not None and row.generation == body.generation else None
 
 
-def list_latest_versions(
-    core: CoalitionCore, asset: str, partition: str, realm: str
-) -> list[tuple[CoalitionCore, Version]]:
-    """Return the record of a partition's latest version in each coalition that has one, starting with shared ones."""
-    heads = find_latest_heads(core.coalitions, asset, partition, realm)
-    versions = [
-        (coalition, version)
-        for coalition, head in heads.items()
-        for version in coalition.record_set.get_all([head], MaterializationRecord)
-    ]
-    return sorted(versions, key=lambda pair: pair[0].is_sole_member)
-
-
 # Writes to the asset itself
 
 
@@ -203,47 +187,6 @@ def _predates_restore(core: CoalitionCore, version: Version) -> bool:
     restores = core.restore_state.read_restores()
     is_own = version.member == core.identity.member
     return is_own and bool(restores) and not restores[-1].is_before_record(version.record)
-
-
-def _has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
-    """Check whether a step has started to write a later version, and has recorded no result."""
-    body, own_intent = version.body, core.record_set.get(version.body.intent, Intent)
-    since = own_intent.header.at if own_intent is not None else version.header.at
-    slot = (version.header.realm, body.asset, body.partition, body.generation)
-    return any(iter_unfinished_starts(core, slot, since, except_intents={body.intent, except_intent}))
-
-
-def iter_unfinished_starts(
-    core: CoalitionCore, slot: tuple[str, str, str, int], since: int, except_intents: Iterable[bytes] = ()
-) -> Iterator[AnyRecord]:
-    """Yield the start records without a result that would replace a version, under intents from the time `since`.
-
-    `slot` is the version's environment, asset, partition, and generation, which is 0 if there is no version yet.
-    """
-    realm, asset, partition, generation = slot
-    candidates = core.store.find_intent_ids(
-        core.coalition,
-        asset=asset,
-        partition=partition,
-        member=core.identity.member,
-        since=since,
-        limit=LATER_INTENTS_MAX,
-    )
-    for intent in core.record_set.get_all(set(candidates).difference(except_intents), Intent):
-        if intent.header.realm != realm or intent.body.run.is_adoption:
-            continue
-        items = (item for group in intent.body.classes if group.asset == asset for item in group.items)
-        if not any(item.partition == partition and item.generation > generation for item in items):
-            continue
-        started, finished = list[AnyRecord](), set[bytes]()
-        for record in list_intent_execution_records(core, intent.id):
-            if record.body.asset != asset:
-                continue
-            if isinstance(record.body, Start):
-                started += [record] if record.body.covers(partition) else []
-            elif record.body.partition == partition:
-                finished.add(record.body.start)
-        yield from (start for start in started if start.id not in finished)
 
 
 # Writes to the sources of a view, which stores no rows of its own
@@ -346,57 +289,3 @@ def _is_written_after(source: tuple[CoalitionCore, Version], view: tuple[Coaliti
             )
     # Timestamps have whole seconds, so they are used only if no store has both records.
     return version.header.at >= view[1].header.at
-
-
-# Messages
-
-
-_OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
-    "audit_mode": "may have been overwritten in audit mode since its latest record",
-    "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
-    "view_source": "has changed since the view was recorded, or has no record",
-}
-
-
-def _format_label(core: CoalitionCore, version: Version) -> str:
-    name = format_local_asset_name(core, version.body.asset)
-    return f"{name} (partition {version.body.partition})" if version.body.partition else name
-
-
-def _describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapKind) -> RecordGap:
-    name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
-    message = f"{_format_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
-    first = f"If {other} has no record, materialize or adopt it first."
-    if change != "view_source":
-        first = f"Materialize {other} first, or adopt it if it is external."
-    advice = f"Materialize {name} again, and select any intermediate views in the same run. {first}"
-    return RecordGap("view_source", source, message, advice)
-
-
-def _describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
-    asset, label = version.body.asset, _format_label(core, version)
-    name = format_local_asset_name(core, asset)
-    rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
-    if kind == "audit_mode":
-        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
-        advice = (
-            f"{rebuild} Include any upstream assets that were in audit mode, for example by selecting"
-            f" {'*' + name!r}."
-        )
-        if core.read_audit_mode().covers(asset):
-            advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
-    elif kind == "lost_write":
-        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
-        advice = (
-            f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
-            f" affected too, select {'*' + name!r}."
-        )
-    elif kind == "unfinished_start":
-        message = f"A step started to write {label} after its latest record, and has recorded no result."
-        advice = f"If that step is no longer running, materialize {label} again."
-    else:
-        message = (
-            f"The node was restored after the latest record of {label}, so it may have lost a later one."
-        )
-        advice = rebuild
-    return RecordGap(kind, asset, message, advice)

@@ -12,11 +12,16 @@ from comity.node.client.step_schemas import CodedReason, ColumnAnnotationSpec
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import is_asset_governed, list_unrecorded_coalitions, require_governance
-from comity.node.derived_state.record_gaps import Version, list_latest_versions
 from comity.node.derived_state.results import explain_outdated_permit
 from comity.node.derived_state.step_responses import convert_obligation_for_step
 from comity.node.derived_state.stricter_rules import is_refused_by_current_rules
-from comity.node.derived_state.versions import is_adopted, is_derived, list_adverse_findings
+from comity.node.derived_state.versions import (
+    Version,
+    is_adopted,
+    is_derived,
+    list_adverse_findings,
+    list_latest_versions,
+)
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord

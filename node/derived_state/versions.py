@@ -6,6 +6,7 @@ A version can be disqualified by an invalid permit or by reports against it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, build_version_parameters, refuse
@@ -16,6 +17,7 @@ from comity.attestation.state_machines.evaluation_context import find_adverse_re
 from comity.attestation.state_machines.invalidation import compute_version_adverse_effects
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import find_latest_heads
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -31,6 +33,21 @@ from comity.protocol.serialization.verified import (
     filter_by_body_type,
     has_body_type,
 )
+
+Version: TypeAlias = VerifiedRecord[MaterializationRecord]
+
+
+def list_latest_versions(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> list[tuple[CoalitionCore, Version]]:
+    """Return the record of a partition's latest version in each coalition that has one, starting with shared ones."""
+    heads = find_latest_heads(core.coalitions, asset, partition, realm)
+    versions = [
+        (coalition, version)
+        for coalition, head in heads.items()
+        for version in coalition.record_set.get_all([head], MaterializationRecord)
+    ]
+    return sorted(versions, key=lambda pair: pair[0].is_sole_member)
 
 
 def list_intent_execution_records(

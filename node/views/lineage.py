@@ -26,13 +26,9 @@ from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
-from comity.node.derived_state.record_gaps import (
-    find_record_gaps,
-    has_record_gap,
-    list_assets_with_gap,
-    list_latest_versions,
-)
+from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap, list_assets_with_gap
 from comity.node.derived_state.version_taints import list_version_taints
+from comity.node.derived_state.versions import list_latest_versions
 from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.messages.workloads import describe_workload

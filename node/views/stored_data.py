@@ -36,9 +36,9 @@ from comity.node.derived_state.inspections import (
     is_asset_retired,
     summarize_inspections,
 )
-from comity.node.derived_state.record_gaps import Version, find_record_gaps, list_latest_versions
+from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.stricter_rules import explain_stricter_rules
-from comity.node.derived_state.versions import is_adopted
+from comity.node.derived_state.versions import Version, is_adopted, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.messages.inspections import describe_findings, format_age
 from comity.node.node_dir.list_baselines import read_list_histories

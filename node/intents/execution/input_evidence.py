@@ -20,12 +20,12 @@ from comity.node.derived_state.exports import build_export_terms
 from comity.node.derived_state.record_gaps import (
     NO_KNOWN_WRITES,
     KnownWrites,
-    Version,
     find_record_gaps,
     list_view_sources,
     remember_lost_writes,
 )
 from comity.node.derived_state.sealing import iter_permitted_inputs
+from comity.node.derived_state.versions import Version
 
 GAP_CAUSE: Final = "content_changed"
 

@@ -24,8 +24,8 @@ from comity.node.derived_state.inspections import (
     UNRECORDED_RESULT_LIFETIME_S,
     InspectionDetails,
 )
-from comity.node.derived_state.record_gaps import Version, iter_unfinished_starts, list_latest_versions
-from comity.node.derived_state.versions import list_intent_execution_records
+from comity.node.derived_state.unfinished_starts import iter_unfinished_starts
+from comity.node.derived_state.versions import Version, list_intent_execution_records, list_latest_versions
 from comity.node.messages.escaping import escape_inline
 from comity.node.store.head_names import build_head_name
 from comity.node.store.state_rows import InspectionRow

@@ -1,0 +1,63 @@
+"""Describes each kind of gap that `record_gaps.py` finds, and how to close it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client.stored_data_schemas import GapKind, RecordGap
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.versions import (
+    Version,
+)
+from comity.node.messages.escaping import quote_for_shell
+
+_OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
+    "audit_mode": "may have been overwritten in audit mode since its latest record",
+    "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
+    "view_source": "has changed since the view was recorded, or has no record",
+}
+
+
+def _format_label(core: CoalitionCore, version: Version) -> str:
+    name = format_local_asset_name(core, version.body.asset)
+    return f"{name} (partition {version.body.partition})" if version.body.partition else name
+
+
+def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapKind) -> RecordGap:
+    name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
+    message = f"{_format_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
+    first = f"If {other} has no record, materialize or adopt it first."
+    if change != "view_source":
+        first = f"Materialize {other} first, or adopt it if it is external."
+    advice = f"Materialize {name} again, and select any intermediate views in the same run. {first}"
+    return RecordGap("view_source", source, message, advice)
+
+
+def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
+    asset, label = version.body.asset, _format_label(core, version)
+    name = format_local_asset_name(core, asset)
+    rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
+    if kind == "audit_mode":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
+        advice = (
+            f"{rebuild} Include any upstream assets that were in audit mode, for example by selecting"
+            f" {'*' + name!r}."
+        )
+        if core.read_audit_mode().covers(asset):
+            advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
+    elif kind == "lost_write":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
+        advice = (
+            f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
+            f" affected too, select {'*' + name!r}."
+        )
+    elif kind == "unfinished_start":
+        message = f"A step started to write {label} after its latest record, and has recorded no result."
+        advice = f"If that step is no longer running, materialize {label} again."
+    else:
+        message = (
+            f"The node was restored after the latest record of {label}, so it may have lost a later one."
+        )
+        advice = rebuild
+    return RecordGap(kind, asset, message, advice)

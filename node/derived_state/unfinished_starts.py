@@ -1,0 +1,58 @@
+"""Finds the steps that have started to replace a version, and have recorded no result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.versions import (
+    Version,
+    list_intent_execution_records,
+)
+from comity.protocol.bodies.execution import Intent, Start
+from comity.protocol.serialization.verified import AnyRecord
+
+LATER_INTENTS_MAX: Final = 16
+"""The number of an asset's newest intents that are searched for an unfinished start."""
+
+
+def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
+    """Check whether a step has started to write a later version, and has recorded no result."""
+    body, own_intent = version.body, core.record_set.get(version.body.intent, Intent)
+    since = own_intent.header.at if own_intent is not None else version.header.at
+    slot = (version.header.realm, body.asset, body.partition, body.generation)
+    return any(iter_unfinished_starts(core, slot, since, except_intents={body.intent, except_intent}))
+
+
+def iter_unfinished_starts(
+    core: CoalitionCore, slot: tuple[str, str, str, int], since: int, except_intents: Iterable[bytes] = ()
+) -> Iterator[AnyRecord]:
+    """Yield the start records without a result that would replace a version, under intents from the time `since`.
+
+    `slot` is the version's environment, asset, partition, and generation, which is 0 if there is no version yet.
+    """
+    realm, asset, partition, generation = slot
+    candidates = core.store.find_intent_ids(
+        core.coalition,
+        asset=asset,
+        partition=partition,
+        member=core.identity.member,
+        since=since,
+        limit=LATER_INTENTS_MAX,
+    )
+    for intent in core.record_set.get_all(set(candidates).difference(except_intents), Intent):
+        if intent.header.realm != realm or intent.body.run.is_adoption:
+            continue
+        items = (item for group in intent.body.classes if group.asset == asset for item in group.items)
+        if not any(item.partition == partition and item.generation > generation for item in items):
+            continue
+        started, finished = list[AnyRecord](), set[bytes]()
+        for record in list_intent_execution_records(core, intent.id):
+            if record.body.asset != asset:
+                continue
+            if isinstance(record.body, Start):
+                started += [record] if record.body.covers(partition) else []
+            elif record.body.partition == partition:
+                finished.add(record.body.start)
+        yield from (start for start in started if start.id not in finished)
