@@ -332,6 +332,23 @@ def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: b
     )
 
 
+def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
+    """Yield the proposals, treating a final step that reads only exports and returns no table as an export too."""
+    exports = {proposal.table.asset for proposal in proposals if proposal.export_reason}
+    read = {parent for proposal in proposals for parent in proposal.table.parents}
+    for proposal in proposals:
+        table = proposal.table
+        # A dbt Python model, which has a folder, counts as tableless although it stores a table.
+        is_upload = (
+            table.tableless and not table.folder and bool(table.parents) and exports.issuperset(table.parents)
+        )
+        if is_upload and table.asset not in read and not proposal.export_reason:
+            reason = "it reads only exports and returns no table, as an upload step does"
+            yield replace(proposal, export_reason=reason, possible_export_reason="")
+        else:
+            yield proposal
+
+
 def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]:
     """Trace personal columns through the asset graph to the exports that they may reach.
 
@@ -422,9 +439,8 @@ def generate_policy_files(
         The text of each file, keyed by file name, and a list of proposals for the assets that the user should review.
     """
     remote_managers = find_remote_io_managers([table.store for table in tables])
-    proposals = _trace_to_exports(
-        [AssetProposal.from_asset(table, remote_managers, is_closed=is_closed) for table in tables]
-    )
+    proposals = [AssetProposal.from_asset(table, remote_managers, is_closed=is_closed) for table in tables]
+    proposals = _trace_to_exports(list(_mark_upload_steps(proposals)) if is_closed else proposals)
     notable = [p for p in proposals if p.personal or p.export_reason or p.possible_export_reason]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]

@@ -37,6 +37,8 @@ from comity.node.derived_state.audit_mode_outcomes import (
 )
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import validate_credential_chain
+from comity.node.derived_state.exports import build_review_command, get_column_allowlist
+from comity.node.derived_state.returned_columns import find_returned_columns
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.messages.reason_text import describe_cause_with_columns
@@ -293,6 +295,12 @@ def _suggest_enforcement(
     The asset's inputs must be enforced first, because only enforced steps produce versions with lineage.
     """
     first, explanation = _find_first_asset_to_enforce(core, asset, observation, latest_reasons)
+    if export := next((name for name in (asset, first) if _needs_allowlist(core, name)), ""):
+        advice = (
+            f"choose the columns that {format_local_asset_name(core, export)} may export, because once it is"
+            " enforced, its step fails without a `keep` allowlist"
+        )
+        return advice, build_review_command(core)
     if first == asset and (without_lineage := _find_input_without_lineage(core, observation)):
         return _suggest_lineage_fix(core, without_lineage, observation)
     if first != asset:
@@ -307,6 +315,14 @@ def _suggest_enforcement(
             f"the rule {observation.cause.rule}" if observation.cause.rule else "the policy"
         )
     return advice, f"comity observe end {quote_for_shell(format_local_asset_name(core, first))}"
+
+
+def _needs_allowlist(core: CoalitionCore, asset: str) -> bool:
+    """Check whether an asset is a closed export that returned a table but has no allowlist. An upload needs none."""
+    returned = find_returned_columns(core, asset)
+    if returned is None or not returned.columns:
+        return False
+    return get_column_allowlist(core, asset, returned.sign) == ()
 
 
 def _find_first_asset_to_enforce(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
+from comity.node.access_checks.list_losses import find_opt_out_lists
 from comity.node.client.export_schemas import (
     ColumnState,
     ExportColumn,
@@ -221,6 +222,8 @@ def _iter_export_columns(
 ) -> Iterator[ExportColumn]:
     inputs = [table for asset in note.inputs if (table := _load_input_table(core, asset)) is not None]
     lines = [get_export_settings(export) for export in governance.list_exports(note.asset)]
+    # An opt-out list has the same ID column as the export, but contributes no values to it.
+    opt_out_lists = {format_local_asset_name(core, asset) for asset in find_opt_out_lists(core)}
     shapes = {shape.name: shape for shape in note.shapes}
     labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
     for name in note.columns:
@@ -233,7 +236,11 @@ def _iter_export_columns(
         state = _determine_column_state(lines, spelled, is_personal=is_personal)
         if kind == "any" and state == "undecided":
             state = "withheld"
-        source_names = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
+        source_names = [
+            f"{table.name}.{table.columns[origin]}"
+            for table, origin in sources
+            if table.name not in opt_out_lists
+        ]
         yield ExportColumn(name, state, shapes.get(name), is_personal, source_names, name in note.personal)
 
 

@@ -300,3 +300,17 @@ def test_wildcard_entry_does_not_hide_new_export(tmp_path: Path) -> None:
     entries, rule = propose_policy_additions(policy, [*tables, made("plain", "time")])
     assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/b_export", "*/exports/d"]
     assert rule == ""
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_closed_policy_proposes_an_upload_step_as_an_export(*, is_closed: bool) -> None:
+    tables = [
+        ProjectAsset("people"),
+        ProjectAsset("vendor_export", parents=["people"]),
+        ProjectAsset("send", parents=["vendor_export"], tableless=True),
+        ProjectAsset("notify", parents=["vendor_export", "people"], tableless=True),
+        ProjectAsset("summary", parents=["vendor_export"]),
+    ]
+    _, proposals = generate_policy_files(tables, (), is_closed=is_closed)
+    outgoing = [proposal.table.asset for proposal in proposals if proposal.is_outgoing]
+    assert outgoing == (["vendor_export", "send"] if is_closed else ["vendor_export"])

@@ -1,0 +1,39 @@
+"""Tests the advice that leads a project with a closed export from audit mode to enforcement."""
+
+import pandas as pd
+import pytest
+
+from comity.node.client import NodeClient
+from stored_projects import open_project
+
+pytestmark = pytest.mark.slow
+CLOSED = 'closed = ["outgoing"]\n'
+
+
+def test_audit_mode_report_asks_for_an_allowlist_before_enforcement(tmp_path):
+    with open_project(tmp_path) as project:
+        project.add("export", pd.DataFrame({"city": ["a"]}))
+        project.add("upload", None, "nowhere", deps=["export"])
+
+        def list_suggested_commands(entry):
+            project.set_policy({"export": entry, "upload": "outgoing"}, top=CLOSED)
+            with project.audit_mode("export", "upload"):
+                assert project.run().success
+                report = project.node.comity("audit-mode", "report")
+            return {row["command"] for row in report["observations"] if row["in_newest"]}
+
+        assert list_suggested_commands("outgoing") == {"comity policy review"}
+        assert list_suggested_commands('outgoing\nkeep = ["city"]') == {"comity observe end export"}
+
+
+def test_review_does_not_list_an_opt_out_list_as_a_source(tmp_path):
+    with open_project(tmp_path) as project:
+        project.add("people", pd.DataFrame({"id": [1, 2]}))
+        project.add("optouts", pd.DataFrame({"id": [2]}), metadata={"comity/subject": "id"})
+        project.add("export", pd.DataFrame({"id": [1, 2]}), deps=["people", "optouts"])
+        project.set_policy(
+            {"export": 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'}, top=CLOSED
+        )
+        assert project.run().success
+        (export,) = NodeClient.from_directory(project.node.home, "reader").list_exports().exports
+        assert [column.sources for column in export.columns] == [["people.id"]]
