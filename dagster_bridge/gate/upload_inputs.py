@@ -14,15 +14,18 @@ from typing import cast
 import dagster as dg
 
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, measure_with_manager
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.lake_managers import get_lake_manager_kind, open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, list_context_partitions
-from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
+from comity.dagster_bridge.introspection.return_types import iter_step_producers
+from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ComityError
-from comity.protocol.serialization.name_escaping import AssetPartitionKey
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
+from comity.steps.project_stores.enforceable import NON_DATA_TYPES
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, add_table_shape
 from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, FileMissingError, MeasuredVersion
 
 
@@ -32,35 +35,61 @@ def verify_upload_inputs(
     """Compare inputs with their records if the step uploads them. An input that can't be hashed remains unverified.
 
     Raises:
-        `ReadRefused`: if an input doesn't match its record.
+        `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
     """
-    outputs = step.response.outputs
-    if (
-        step.response.apart
-        or not outputs
-        or not all(out.has_allowlist and not out.columns for out in outputs)
-    ):
+    if step.response.apart or not (uploaded := _list_uploaded_inputs(step, context, keys)):
         return
     graph = context.job_def.asset_layer.asset_graph
     with AssetLoader(
         getattr(graph, "source_asset_graph", graph), context.instance, _measure_stored
     ) as loader:
-        for key in keys:
+        for key in uploaded:
             name = get_step_asset_id(context, key)
             partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
-            contents = {
-                partition: content
+            hashed = [
+                partition
                 for partition in partitions
                 if (content := _try_to_measure(loader, context, key, partition)) is not None
-                and _is_comparable(content.media_type, step.fetch_recorded_media_type(name, partition))
-            }
-            stored = {partition: (content, UNREAD) for partition, content in contents.items()}
-            for partition in stored:
-                step.read_input(ProjectStoreInput(name, stored.__getitem__), partition)
-            if len(stored) < len(partitions):
+                and _verify_partition(step, name, partition, content)
+            ]
+            if hashed != partitions:
                 # An input counts as hashed only if all of its partitions are.
-                for partition in stored:
-                    del step.reads[AssetPartitionKey(name, partition)]
+                for partition in partitions:
+                    step.reads.pop(AssetPartitionKey(name, partition), None)
+
+
+def _list_uploaded_inputs(
+    step: StepLifecycle, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
+) -> list[dg.AssetKey]:
+    """List the inputs that the step may send somewhere, whether or not the policy calls the step itself an export."""
+    outputs = step.response.outputs
+    if outputs and all(output.has_allowlist and not output.columns for output in outputs):
+        return list(keys)
+    ids = step.response.export_inputs
+    names = {*ids, *(AssetName.from_id(asset).path for asset in ids)}
+    exports = [key for key in keys if get_step_asset_id(context, key) in names]
+    return exports if exports and not _stores_tables(context) else []
+
+
+def _stores_tables(context: StepExecutionContext) -> bool:
+    """Check whether all of a step's assets are known to be tables, to which Comity applies the step's own permit."""
+    for producer in iter_step_producers(context):
+        value_type = producer.infer_value_type()
+        may_be_upload = value_type is object or issubclass(value_type, NON_DATA_TYPES)
+        if may_be_upload and DBT_ID not in get_asset_metadata(context, producer.key):
+            return False
+    return True
+
+
+def _verify_partition(step: StepLifecycle, name: str, partition: str, content: MeasuredVersion) -> bool:
+    """Have the node verify a stored partition, and return whether it compared a hash."""
+    recorded = step.fetch_recorded_media_type(name, partition)
+    is_comparable = _is_comparable(content.media_type, recorded)
+    # A permit omits the partitions that have no record, but the step's own code would still find their data.
+    has_data = content.bound_by != "table" or content.rows > 0
+    if is_comparable or (partition and has_data and not recorded):
+        step.read_input(ProjectStoreInput(name, lambda _: (content, UNREAD)), partition)
+    return is_comparable
 
 
 def _is_comparable(measured: str, recorded: str) -> bool:
@@ -96,4 +125,7 @@ def _measure_stored(manager: dg.IOManager, context: dg.InputContext) -> Measured
             return replace(UNBOUND, bound_by="")
     (partition,) = list_context_partitions(context)
     lake = open_lake_snapshot(manager, context, partition) if get_lake_manager_kind(manager) else None
-    return lake.measure_content() if lake is not None else measure_with_manager(manager, context)[0]
+    if lake is not None:
+        return lake.measure_content()
+    content, value = measure_with_manager(manager, context)
+    return content if value is UNREAD or value is None else add_table_shape(content, value, None)

@@ -454,6 +454,8 @@ class StepResponse:
     """
     checks_evidence: bool = False
     """Whether the node checks the `inputs` of a `StartRequest`. Releases before 0.7.0 ignore that field."""
+    export_inputs: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of a permitted step's inputs that are this organization's exports, open or closed."""
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:

@@ -51,6 +51,14 @@ def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
     return "open" if is_outgoing else None
 
 
+def is_export(core: CoalitionCore, asset: str) -> bool:
+    """Check whether one of this organization's assets is an export in any of the node's coalitions."""
+    if core.record_set.epoch.find_asset_writer(asset) != core.identity.member:
+        return False
+    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
+    return any(governance and get_export_kind(governance, asset) for governance in policies)
+
+
 def is_extract_or_pooling_asset(asset: str) -> bool:
     """Check whether an asset is an agent's extract or contains pooled query aggregates."""
     return bool(get_extract_source(asset)) or is_pooled_query_pattern(asset)

@@ -28,7 +28,7 @@ from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTIO
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
-from comity.node.derived_state.exports import get_export_kind
+from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.inspections import (
     STATUSES_BY_RANK,
     find_asset_inspection,
@@ -76,14 +76,6 @@ def convert_gaps_to_entries(gaps: Iterable[RecordGap]) -> list[GapEntry]:
         }
         for gap in gaps
     ]
-
-
-def is_export(core: CoalitionCore, asset: str) -> bool:
-    """Check whether one of this organization's assets is an export in any of the node's coalitions."""
-    if core.record_set.epoch.find_asset_writer(asset) != core.identity.member:
-        return False
-    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
-    return any(governance and get_export_kind(governance, asset) for governance in policies)
 
 
 def list_partition_warnings(

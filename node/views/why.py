@@ -41,6 +41,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import add_review_details_to_needs, build_statement_summary
+from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
 from comity.node.derived_state.inspections import find_asset_inspection, find_inspection
 from comity.node.derived_state.intent_status import find_latest_decision
@@ -69,7 +70,7 @@ from comity.node.views.invalidated_versions import describe_invalidated_version
 from comity.node.views.lineage import list_audit_mode_sources, list_permit_vouchers
 from comity.node.views.paging import list_recent_records
 from comity.node.views.releases import explain_blocked_copies
-from comity.node.views.stored_data import convert_gaps_to_entries, is_export, list_partition_warnings
+from comity.node.views.stored_data import convert_gaps_to_entries, list_partition_warnings
 from comity.node.views.waiting_list import list_unsubmitted_step_rows
 from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import (

@@ -54,7 +54,7 @@ from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.derived_state import step_responses
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
-from comity.node.derived_state.exports import list_closed_input_assets
+from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.record_gaps import list_assets_with_gap
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
 from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
@@ -251,6 +251,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
     inputs.update(
         version.body.asset for coalition_core, version in all_inputs if is_sealed(coalition_core, version)
     )
+    input_assets = {version.body.asset: core for core, version in all_inputs}
     has_list = any(output.has_allowlist for output in combined.outputs)
     has_used_audit_mode = any(
         any(iter_control_records(coalition.store, "audit_mode")) for coalition in responses[0].core.coalitions
@@ -262,6 +263,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         salted=sorted(find_outputs_to_salt(step)),
         shared=_list_shared_outputs(combined, responses[0].core),
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
+        export_inputs=sorted(asset for asset, core in input_assets.items() if is_export(core, asset)),
         checks_evidence=True,
         inputs_needing_hash=list_assets_with_gap(all_inputs, "audit_mode") if has_used_audit_mode else [],
         restore_periods=[

@@ -1,5 +1,6 @@
 """Tests that an upload step compares the exports in its `deps` with their records."""
 
+import dagster as dg
 import pandas as pd
 import pytest
 
@@ -38,3 +39,43 @@ def test_upload_with_deps_is_refused_if_its_export_is_no_longer_a_table(tmp_path
         (project.data / "files/export.parquet").write_text("ann@mail.example")
         _, metadata = get_step_failure(project.run("upload"), "upload")
         assert metadata["comity/causes"][0]["code"] == "content_changed"
+
+
+@pytest.mark.parametrize("entry", ["outgoing", 'outgoing\nkeep = ["city"]'])
+def test_internal_step_that_returns_no_table_hashes_the_exports_in_its_deps(tmp_path, entry):
+    with open_project(tmp_path) as project:
+        for name in ("export", "other"):
+            project.add(name, pd.DataFrame({"city": ["a", "b"]}))
+        project.add("upload", None, "nowhere", deps=["export", "other"])
+        project.set_policy({"export": entry})
+        assert project.run().success
+        project.edit("other", pd.DataFrame({"city": ["c"]}))
+        assert project.run("upload").success
+
+        project.edit("export", pd.DataFrame({"city": ["ann@mail.example"]}))
+        _, metadata = get_step_failure(project.run("upload"), "upload")
+        assert metadata["comity/causes"][0]["code"] == "content_changed"
+
+
+@pytest.mark.parametrize("store", ["pickle", "pandas", *COMITY_STORES])
+def test_upload_with_deps_is_refused_while_a_partition_has_data_but_no_record(tmp_path, store):
+    with open_project(tmp_path) as project:
+        days = dg.StaticPartitionsDefinition(["mon", "tue", "wed"])
+        project.add(
+            "export",
+            lambda day: pd.DataFrame({"day": [day]}),
+            store,
+            partitions_def=days,
+            metadata={"partition_expr": "day"},
+        )
+        project.add("upload", None, "nowhere", deps=["export"])
+        entries = {"export": 'outgoing\nkeep = ["day"]', "upload": "outgoing"}
+        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        project.write_outside("export", partition="mon")
+        assert project.run("export", partition="tue").success
+        _, metadata = get_step_failure(project.run("upload"), "upload")
+        assert metadata["comity/causes"][0]["code"] == "lineage_missing"
+
+        # A partition without data doesn't need a record.
+        assert project.adopt("export") == {"export": "adopted"}
+        assert project.run("upload").success
