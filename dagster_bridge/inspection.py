@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from comity.dagster_bridge.stored_data.partitions import list_column_changes
+from comity.dagster_bridge.stored_data.predicted_permits import PermitPrediction
 from comity.dagster_bridge.stored_data.project import (
     PARTNER_REASON,
     SelectedAsset,
@@ -19,12 +19,10 @@ from comity.dagster_bridge.stored_data.project import (
     StoredProject,
     open_stored_project,
 )
-from comity.dagster_bridge.stored_data.upstream_classes import add_upstream_classes
 from comity.node.client import PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import (
     FAILED_INSPECTIONS,
-    INSPECTION,
     INSPECTION_LABELS,
     InspectionResult,
     InspectionStatus,
@@ -32,13 +30,9 @@ from comity.node.client.stored_data_schemas import (
 )
 from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
-from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
 from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
-from comity.steps.lifecycle.errors import DENIAL_ERRORS
-from comity.steps.lifecycle.exports import StepExports
-from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.tables.formats import UnwritableError
 
 _EXCLUSION_REASONS: Final = {
@@ -65,11 +59,7 @@ class _Inspection:
         default_factory=dict[SelectedPartition, InspectionResult]
     )
     skipped: dict[SelectedAsset, str] = field(default_factory=dict[SelectedAsset, str])
-    permits: dict[SelectedPartition, PermittedOutput] = field(
-        default_factory=dict[SelectedPartition, PermittedOutput]
-    )
-    unchecked: defaultdict[SelectedPartition, list[str]] = field(default_factory=lambda: defaultdict(list))
-    refused: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
+    being_written: set[SelectedAsset] = field(default_factory=set[SelectedAsset])
 
     def inspect_batch(self, batch: Sequence[SelectedPartition]) -> None:
         """Inspect partitions whose data has been hashed, and report the results to the node."""
@@ -79,124 +69,28 @@ class _Inspection:
                 self.skipped.setdefault(selected.asset, reason)
             else:
                 stored.append(selected)
-        self._predict_permits(
+        prediction = PermitPrediction(self.project)
+        prediction.predict_permits(
             [selected for selected in stored if not selected.problem and not _is_proven(selected)]
         )
         results: dict[PartitionName, SelectedPartition] = {}
         for selected in stored:
-            permitted = self.permits.pop(selected, None)
+            permitted = prediction.permits.get(selected)
             if permitted is not None and selected.is_upload(permitted):
                 self.skipped.setdefault(selected.asset, "it is an export that stores no table")
             elif not selected.problem and _has_nothing_to_compare(selected, permitted):
                 self.skipped.setdefault(selected.asset, _NO_TABLE)
             else:
-                self.results[selected], results[selected.name] = self._inspect(selected, permitted), selected
+                self.results[selected] = _inspect_partition(selected, prediction)
+                results[selected.name] = selected
         for name in self.project.records.report_inspections(
             [self.results[each] for each in results.values()]
         ):
             # A write explains a changed or unreadable table, but not a violation, and it may have been killed.
             if self.results[results[name]].status in ("changed", "unreadable"):
                 del self.results[results[name]]
+                self.being_written.add(results[name].asset)
                 self.skipped[results[name].asset] = "a step was writing it during the inspection"
-
-    def _predict_permits(self, partitions: Sequence[SelectedPartition]) -> None:
-        """Have the node evaluate the policy for each partition, with the classes that its columns inherit."""
-        observed, unobserved = list[SelectedPartition](), list[SelectedPartition]()
-        for selected in partitions:
-            record = selected.record
-            with selected.catch_read_errors():
-                is_changed = _is_known_to_differ(selected)
-                # A record's classes are still those that its data inherits, unless the data or the rules changed.
-                if is_changed or record.has_older_rules:
-                    _ = selected.stored.columns
-                    (unobserved if is_changed or record.is_adopted else observed).append(selected)
-        for group in (observed, unobserved):
-            try:
-                add_upstream_classes(self.project, group, is_observed=group is observed)
-            except DENIAL_ERRORS:
-                for selected in group:
-                    self.unchecked[selected].append(
-                        "the classes of upstream assets, which this worker can't look up"
-                    )
-        by_purpose = defaultdict[str, list[SelectedPartition]](list)
-        for selected in partitions:
-            if not selected.problem:
-                by_purpose[self._get_purpose(selected)].append(selected)
-        for group in by_purpose.values():
-            self._evaluate(group)
-
-    def _get_purpose(self, selected: SelectedPartition) -> str:
-        """Return the purpose to evaluate. A script or a run's tags may have chosen another one than the project."""
-        return (
-            self.project.options.purpose
-            or selected.record.purpose
-            or self.project.get_purpose(selected.asset)
-        )
-
-    def _evaluate(self, partitions: Sequence[SelectedPartition]) -> None:
-        project = self.project
-        request = replace(
-            project.build_request(INSPECTION[1], partitions), purpose=self._get_purpose(partitions[0])
-        )
-        exports, outputs = StepExports(project.client, request, project.code.root), list[PermittedOutput]()
-        try:
-            response = project.client.explain(request)
-        except DENIAL_ERRORS as exc:
-            problem, is_refused = str(exc), False
-        else:
-            # A step that waits, for example for an approval, gets the same restrictions once it may run.
-            outputs = [
-                *(output for lifted in reversed(response.lifted) for output in lifted),
-                *response.outputs,
-            ]
-            problem, is_refused = (
-                format_reasons(response.causes or response.needs),
-                response.outcome == "refuse",
-            )
-            if response.outcome == "ungoverned":
-                return
-        by_name = {
-            PartitionName(AssetName.from_id(each.asset).path, each.partition): each for each in outputs
-        }
-        missing = defaultdict[SelectedAsset, list[SelectedPartition]](list)
-        for selected in partitions:
-            if (output := by_name.get(selected.name)) is not None:
-                self.permits[selected] = exports.apply_local_settings(output)
-            else:
-                missing[selected.asset].append(selected)
-        for group in missing.values():
-            if len(group) < len(partitions):
-                self._evaluate(group)
-                continue
-            names = [selected.name for selected in group]
-            records = project.records.list_latest_records(names, with_refusals=True) if is_refused else ()
-            self.refused.update(
-                selected for selected, record in zip(group, records, strict=False) if record.is_refused
-            )
-            for selected in group:
-                self.unchecked[selected].append(
-                    f"the current policy, which gives this inspection no permit ({problem})"
-                )
-
-    def _inspect(self, selected: SelectedPartition, permitted: PermittedOutput | None) -> InspectionResult:
-        result = InspectionResult(
-            selected.asset.name,
-            "unreadable",
-            selected.partition,
-            selected.record.actuation,
-            unchecked=self.unchecked.pop(selected, []),
-        )
-        if selected in self.refused:
-            return replace(
-                result,
-                status="violates",
-                reason="The current policy refuses the step that wrote it.",
-                unchecked=[],
-            )
-        if not selected.problem:
-            with selected.catch_read_errors():
-                return _compare_and_check(selected, permitted, result)
-        return replace(result, reason=selected.problem)
 
     def build_report(self, left_out: list[SkippedAsset]) -> InspectionReport:
         by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)
@@ -205,7 +99,7 @@ class _Inspection:
         left_out += [
             SkippedAsset(asset=asset.display_name, partitions=0, why=reason)
             for asset, reason in self.skipped.items()
-            if asset not in by_asset or reason.startswith("a step")
+            if asset not in by_asset or asset in self.being_written
         ]
         return InspectionReport(assets=[_summarize(*entry) for entry in by_asset.items()], left_out=left_out)
 
@@ -225,6 +119,27 @@ def inspect(values: Mapping[str, Any], say: Callable[[str], None]) -> Inspection
         return inspection.build_report(left_out)
 
 
+def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction) -> InspectionResult:
+    result = InspectionResult(
+        selected.asset.name,
+        "unreadable",
+        selected.partition,
+        selected.record.actuation,
+        unchecked=prediction.unchecked[selected],
+    )
+    if selected in prediction.refused:
+        return replace(
+            result,
+            status="violates",
+            reason="The current policy refuses the step that wrote it.",
+            unchecked=[],
+        )
+    if not selected.problem:
+        with selected.catch_read_errors():
+            return _compare_and_check(selected, prediction.permits.get(selected), result)
+    return replace(result, reason=selected.problem)
+
+
 def _explain_skip(selected: SelectedPartition) -> str:
     if selected.record.excluded:
         return _EXCLUSION_REASONS[selected.record.excluded]
@@ -240,13 +155,6 @@ def _has_nothing_to_compare(selected: SelectedPartition, permitted: PermittedOut
         return not stored.is_readable and not stored.content.seal
     is_restricted = permitted is not None and (permitted.export is not None or is_withholding_data(permitted))
     return not (is_restricted or record.digest or record.columns or stored.columns)
-
-
-def _is_known_to_differ(selected: SelectedPartition) -> bool:
-    stored, record = selected.stored, selected.record
-    if stored.is_comparable(record):
-        return not stored.matches(record)
-    return not record.actuation or any(list_column_changes(stored.columns, record.columns))
 
 
 def _is_proven(selected: SelectedPartition) -> bool:
@@ -299,7 +207,7 @@ def _compare_with_record(
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
         return "unreadable", _NO_LOCATION
-    difference = _describe_column_changes(stored.columns, record.columns, permitted)
+    difference = _describe_column_changes(*stored.list_column_changes(record, permitted))
     if stored.is_comparable(record):
         if stored.content.digest == record.rolled_back_digest:
             return (
@@ -314,15 +222,8 @@ def _compare_with_record(
     return ("changed", difference) if difference else ("columns_match", "")
 
 
-def _describe_column_changes(
-    stored: Sequence[str], recorded: Sequence[str], permitted: PermittedOutput | None
-) -> str:
-    """Describe the columns that were added or removed since a record, or return an empty string if there are none.
-
-    A record omits withheld columns, which may remain as empty placeholders.
-    """
-    added, removed = list_column_changes(stored, recorded)
-    added = added if permitted is None else permitted.filter_allowed_columns(added)
+def _describe_column_changes(added: Sequence[str], removed: Sequence[str]) -> str:
+    """Describe the columns that were added or removed since a record, or return an empty string if there are none."""
     changes = (("Added", added), ("Removed", removed))
     return " ".join(f"{verb} columns: {format_column_names(names)}." for verb, names in changes if names)
 

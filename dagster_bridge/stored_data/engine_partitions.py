@@ -11,7 +11,6 @@ from comity.dagster_bridge.stored_data.partitions import (
     NOT_YET_HASHED,
     EmptyPartitionError,
     StoredPartition,
-    list_column_changes,
     require_database_file,
 )
 from comity.node.client import PermittedOutput
@@ -76,14 +75,10 @@ class EnginePartition(StoredPartition):
     def columns(self) -> Sequence[str]:
         return self.names
 
-    def has_other_columns(self, record: LatestRecord) -> bool:
-        added, removed = ((), ()) if record.digest else list_column_changes(self.names, record.columns)
-        if removed or not added or record.is_adopted:
-            return bool(added or removed)
-        # A governed step may leave a withheld column in the table as an empty placeholder.
-        return bool(self._list_non_empty_columns(lambda _: added))
+    def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
+        return self._query_non_empty_columns(lambda _: names)
 
-    def _list_non_empty_columns(self, select: Callable[[EngineRows], Sequence[str]]) -> list[str]:
+    def _query_non_empty_columns(self, select: Callable[[EngineRows], Sequence[str]]) -> list[str]:
         with (
             self.table.open_partition(self.partition) as (target, _),
             target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True),
@@ -116,7 +111,7 @@ class EnginePartition(StoredPartition):
             allowed = rows.get_allowed_columns(permitted)
             return [name for name in rows.names if name not in allowed]
 
-        return self._list_non_empty_columns(list_withheld)
+        return self._query_non_empty_columns(list_withheld)
 
     def list_unchecked(self, permitted: PermittedOutput) -> list[str]:
         if not needs_pii_scan(permitted):

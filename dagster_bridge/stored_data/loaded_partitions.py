@@ -27,7 +27,11 @@ from comity.dagster_bridge.stored_data.partitions import (
 from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
-from comity.steps.enforcement.existing_data import require_no_pseudonyms, require_permitted_index
+from comity.steps.enforcement.existing_data import (
+    list_values_outside_rows,
+    require_no_pseudonyms,
+    require_permitted_index,
+)
 from comity.steps.enforcement.export_checks import require_allowlist, validate_export_columns
 from comity.steps.enforcement.obligations import (
     NOT_ENFORCEABLE,
@@ -84,10 +88,16 @@ class _TablePartition(StoredPartition):
         table = self.open_table()
         return self._list_withheld(table, permitted) if table is not None else []
 
-    @staticmethod
-    def _list_withheld(table: InspectedTable, permitted: PermittedOutput) -> list[str]:
+    def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
+        table = self.open_table()
+        return self._list_non_empty(table, names) if table is not None else []
+
+    def _list_withheld(self, table: InspectedTable, permitted: PermittedOutput) -> list[str]:
         allowed = find_allowed_columns(table.names, permitted, fold_case)
-        names = [name for name in table.names if name not in allowed]
+        return self._list_non_empty(table, [name for name in table.names if name not in allowed])
+
+    @staticmethod
+    def _list_non_empty(table: InspectedTable, names: Sequence[str]) -> list[str]:
         if table.spark_frame is not None:
             return []
         return [
@@ -122,6 +132,7 @@ class LoadedPartition(_TablePartition):
     read: Callable[[], tuple[MeasuredVersion, object]]
     has_shape: bool = False
     """Whether `content` already has the table's row count and columns."""
+    _unchecked: list[str] | None = None
 
     def _read_unchanged(self) -> object:
         content, value = self.read()
@@ -146,6 +157,26 @@ class LoadedPartition(_TablePartition):
         if permitted is not None:
             require_permitted_index(value, permitted)
         return inspect_table_value(value)
+
+    def list_unchecked(self, permitted: PermittedOutput) -> list[str]:
+        if self._unchecked is None and has_output_constraints(permitted):
+            from comity.steps.tables.table_inspection import inspect_table_value
+
+            value = self._read_unchanged()
+            table = inspect_table_value(value)
+            self._unchecked = list_values_outside_rows(value, table, permitted) if table is not None else []
+        return self._unchecked or []
+
+    def measure_for_adoption(
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
+    ) -> MeasuredVersion:
+        content = super().measure_for_adoption(lifecycle, permitted, subject)
+        if unchecked := self.list_unchecked(permitted):
+            problem = (
+                f"Comity checks only rows, and the table also has values in {' and in '.join(unchecked)}."
+            )
+            raise build_unwritable_error(NOT_ENFORCEABLE, problem)
+        return content
 
 
 @dataclass(kw_only=True)

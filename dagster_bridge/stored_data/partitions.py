@@ -73,10 +73,31 @@ class StoredPartition:
         del record
         return False
 
-    def has_other_columns(self, record: LatestRecord) -> bool:
-        """Check whether a table whose record has no content hash has gained or lost columns since that record."""
-        del record
-        return False
+    def list_column_changes(
+        self, record: LatestRecord, permitted: PermittedOutput | None = None
+    ) -> tuple[list[str], list[str]]:
+        """Return the columns that were added and removed since a record. There are none if either list is unknown.
+
+        A record omits the bookkeeping columns of the loading tool dlt, and includes the columns of dlt's child tables.
+        An empty column doesn't count as added if the record or `permitted` withholds it.
+        """
+        if not (self.columns and record.columns):
+            return [], []
+        old, new = set(map(str.casefold, record.columns)), set(map(str.casefold, self.columns))
+        removed = [
+            name for name in record.columns if name.casefold() not in new and NESTED_SEPARATOR not in name
+        ]
+        added = [name for name in self.columns if name.casefold() not in old and not name.startswith("_dlt_")]
+        allowed = added if permitted is None else permitted.filter_allowed_columns(added)
+        recorded_as_withheld = set(map(str.casefold, record.withheld))
+        withheld = [name for name in added if name not in allowed or name.casefold() in recorded_as_withheld]
+        placeholders = set(withheld).difference(self.list_non_empty_columns(withheld) if withheld else ())
+        return [name for name in added if name not in placeholders], removed
+
+    def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
+        """Return the columns among `names` in which Comity finds a value."""
+        del names
+        return []
 
     def hash_if_deferred(self) -> None:
         """Hash a table whose scan was put off because its warehouse bills for it."""
@@ -125,18 +146,6 @@ class StoredPartition:
             NOT_ENFORCEABLE,
             f"It declares the subject column {column!r}, but Comity cannot read the data as a table.",
         )
-
-
-def list_column_changes(stored: Sequence[str], recorded: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the columns that were added and removed since a record. There are none if either list is unknown.
-
-    A record omits the bookkeeping columns of the loading tool dlt, and includes the columns of dlt's child tables.
-    """
-    if not (stored and recorded):
-        return [], []
-    old, new = {name.casefold() for name in recorded}, {name.casefold() for name in stored}
-    added = [name for name in stored if name.casefold() not in old and not name.startswith("_dlt_")]
-    return added, [name for name in recorded if name.casefold() not in new and NESTED_SEPARATOR not in name]
 
 
 def require_database_file(missing_path: str) -> None:

@@ -153,6 +153,9 @@ def describe_latest_record(
         size=content.size,
         media_type=content.media_type,
         columns=list(map(unescape_column_name, content.columns)),
+        withheld=sorted(
+            {unescape_column_name(name) for _, version in latest.records for name in version.body.withheld}
+        ),
         restrictions=restrictions,
         is_sealed=bool(latest.body.seal),
         is_checked=not (was_adopted or has_older_rules),

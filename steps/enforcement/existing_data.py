@@ -7,14 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PSEUDONYM, REPLACEMENTS
 from comity.steps.enforcement.column_names import resolve_column_obligations
-from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_output_constraints
+from comity.steps.enforcement.obligations import (
+    NOT_ENFORCEABLE,
+    has_output_constraints,
+    is_withholding_data,
+    needs_pii_scan,
+)
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+
+if TYPE_CHECKING:
+    from comity.steps.tables.table_inspection import InspectedTable
 
 
 def require_no_pseudonyms(names: Sequence[str], permitted: PermittedOutput) -> None:
@@ -57,6 +65,43 @@ def require_permitted_index(value: Any, permitted: PermittedOutput) -> None:
     if not isinstance(frame.index, pd.RangeIndex) or frame.columns.nlevels > 1 or frame.columns.name:
         table = convert_to_arrow(frame)
         require_permitted_labels(table, read_layout(table.schema), permitted)
+
+
+def list_values_outside_rows(value: Any, table: InspectedTable, permitted: PermittedOutput) -> list[str]:
+    """Describe the parts of a table that could contain withheld values, but that no check of its rows reads.
+
+    For example, a categorical ID column still lists the people whose rows somebody has deleted by hand.
+    """
+    from comity.steps.tables.arrow import pa, pd
+
+    if table.spark_frame is not None or not (is_withholding_data(permitted) or needs_pii_scan(permitted)):
+        return []
+    if isinstance(value, pd.DataFrame):
+        frame: Any = value
+        has_attrs, names = bool(frame.attrs), list(table.names)
+    else:
+        schemas = (
+            list(table.get_schemas())
+            if table.get_schemas
+            else [part.schema for part in table.read_columns(table.names)]
+        )
+        has_attrs = any(b"PANDAS_ATTRS" in (schema.metadata or ()) for schema in schemas)
+        names = sorted(
+            {field.name for schema in schemas for field in schema if pa.types.is_dictionary(field.type)}
+        )
+    found = ["the data frame's `attrs`"] if has_attrs else []
+    if names and (permitted.obligations or needs_pii_scan(permitted)):
+        columns = (column for part in table.read_columns(names) for column in part.columns)
+        if any(pa.types.is_dictionary(column.type) and _has_unused_categories(column) for column in columns):
+            found.append("categories that no row uses")
+    return found
+
+
+def _has_unused_categories(column: Any) -> bool:
+    from comity.steps.tables.parquet_types import unify_categories
+
+    array = unify_categories(column)
+    return len(array.indices.drop_null().unique()) < len(array.dictionary)
 
 
 def check_provable_obligations(

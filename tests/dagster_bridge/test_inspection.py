@@ -128,10 +128,43 @@ def test_unhashed_table_is_compared_by_columns(project):
     project.execute_sql("table", "alter table large add column more text")
     project.execute_sql("table", "update export set ward = 'ada@mail.example'")
     assert project.inspect_statuses() == {"large": "changed", "export": "violates"}
-    project.execute_sql("table", "update large set more = 'x'")
     assert project.adopt("large") == {"large": "adopted"}
     assert project.inspect_statuses("large") == {"large": "columns_match"}
     assert project.adopt("large") == {}
+
+
+def test_placeholder_of_a_withheld_column_is_a_change_only_once_it_has_values(project):
+    project.set_policy({"large": 'internal\nunbound = true\ndrop = ["name"]'})
+    location = comity.Table("large", "warehouse", digest=False)
+    project.add("large", build_table(1, name=SECRET), "table", metadata={"comity/data": location})
+    project.write_outside()
+    assert project.run().success
+    assert project.execute_sql("table", "select name from large") == [(None,)]
+    assert (project.inspect_statuses(), project.adopt()) == ({"large": "columns_match"}, {})
+    project.set_policy({"large": "internal\nunbound = true"})
+    assert (project.inspect_statuses(), project.adopt()) == ({"large": "columns_match"}, {})
+    project.execute_sql("table", "update large set name = 'x'")
+    assert (project.inspect_statuses(), project.adopt()) == ({"large": "changed"}, {"large": "adopted"})
+
+
+def test_values_outside_of_rows_are_unchecked_and_prevent_adoption(project):
+    tables = {
+        "used": build_table(1, ward=pd.Categorical(["A"])),
+        "unused": build_table(1, ward=pd.Categorical(["A"], ["A", SECRET])),
+        "attrs": build_table(1),
+    }
+    tables["attrs"].attrs["source"] = SECRET
+    project.set_policy({"*": KEEP})
+    for store in ("pickle", "parquet", "files"):
+        for name, table in tables.items():
+            project.add(f"{store}_{name}", table, store)
+    project.write_outside()
+    with_secret = {
+        path.stem for path, data in project.read_files().items() if SECRET.encode() in (data or b"")
+    }
+    assert with_secret >= {"pickle_unused", "pickle_attrs", "parquet_unused", "parquet_attrs"}
+    assert {name for name, entry in project.inspect().items() if entry["unchecked"]} == with_secret
+    assert {name for name, result in project.adopt().items() if result != "adopted"} == with_secret
 
 
 def test_class_that_is_added_upstream_applies_to_existing_exports(project):

@@ -600,8 +600,16 @@ def run_clinic_project(study: Study, *assets: str, **variables: str) -> dict[str
 
 def check_adopted_tables(study: Study) -> None:
     """Read a derived table and a compliant export that 0.6.0 adopted, and then replace them with governed writes."""
+    assert "not_inspected" in list_warning_codes(study, "ward_export")
     for rebuilt in ((), ("contacts", "ward_export")):
         assert run_clinic_project(study, *rebuilt, "overview") == study.made["tables"]["adopted"]
+    assert "not_inspected" not in list_warning_codes(study, "ward_export")
+
+
+def list_warning_codes(study: Study, asset: str) -> set[str]:
+    return {
+        warning["code"] for warning in study.comity(f"why {asset} --coalition clinic.example")["warnings"]
+    }
 
 
 def check_opt_outs(study: Study) -> None:
