@@ -45,6 +45,7 @@ from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
 from comity.steps.enforcement.existing_data import require_restrictions_kept
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.evidence.measurement import measure_context
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, format_reasons, request_decision
@@ -76,6 +77,8 @@ class _Adoption:
         default_factory=dict[tuple[SelectedAsset, str], list[str]]
     )
     outcomes: set[StepOutcome] = field(default_factory=set[StepOutcome])
+    violations: list[InspectionResult] = field(default_factory=list[InspectionResult])
+    """The partitions whose rows violate their permit, which the node displays as it would after an inspection."""
 
     def skip(self, selected: SelectedPartition, reason: str, *, kind: str = "") -> None:
         """Add a partition to the report as skipped. An asset gets one entry for each `kind`, with the first reason."""
@@ -258,7 +261,12 @@ class _Adoption:
                     if selected.asset.node.is_external
                     else "Materialize the asset again."
                 )
-                selected.problem = f"{exc.problem} {fix}"
+                problem = exc.problem
+                if exc.cause.code != NOT_ENFORCEABLE:
+                    violation = selected.describe_violation(exc, output)
+                    self.violations.append(violation)
+                    problem = violation.reason
+                selected.problem = f"{problem} {fix}"
         if content is None:
             raise _NotAdoptableError(selected.problem)
         if content.bound_by == "nothing" and selected.record.digest:
@@ -348,6 +356,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
             except DENIAL_ERRORS as exc:
                 for selected in batch:
                     adoption.skip(selected, str(exc))
+        project.records.report_inspections(adoption.violations)
         return adoption.finish_report()
 
 

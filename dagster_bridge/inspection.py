@@ -26,12 +26,13 @@ from comity.node.client.stored_data_schemas import (
     INSPECTION_LABELS,
     InspectionResult,
     InspectionStatus,
+    LatestRecord,
     PartitionName,
 )
 from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
-from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
+from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
 from comity.steps.tables.formats import UnwritableError
 
@@ -183,18 +184,25 @@ def _compare_and_check(
             ]
         except UnwritableError as exc:
             if exc.cause.code != NOT_ENFORCEABLE:
-                columns = [
-                    name for name in stored.list_withheld_columns(permitted) if not looks_like_email(name)
-                ]
-                more = (
-                    f" Withheld columns with values: {format_column_names(columns)}."
-                    if len(columns) > 1
-                    else ""
-                )
-                return replace(result, status="violates", reason=exc.problem + more, columns=columns)
+                return replace(selected.describe_violation(exc, permitted), unchecked=result.unchecked)
             unchecked.append(f"the current policy ({exc.problem})")
     status, reason = _compare_with_record(selected, permitted)
+    if status not in FAILED_INSPECTIONS and (lists := _list_unapplied_filters(record, permitted)):
+        reason = f"It was recorded without {lists[0]}, which the current policy requires."
+        return replace(result, status="violates", reason=reason)
     return replace(result, status=status, reason=reason, unchecked=unchecked)
+
+
+def _list_unapplied_filters(record: LatestRecord, permitted: PermittedOutput | None) -> list[str]:
+    """Describe the list filters that the policy has gained since a record. No list is needed to see that."""
+    if permitted is None or not record.has_older_rules:
+        return []
+    applied = {(each.code, each.parameters.get("list")) for each in record.restrictions}
+    return describe_unchecked_obligations(
+        each
+        for each in permitted.obligations
+        if each.code in LIST_FILTERS and (each.code, each.parameters.get("list")) not in applied
+    )
 
 
 def _compare_with_record(

@@ -713,7 +713,8 @@ class GovernedStep(StepLifecycle):
         An input remains unverified in these cases:
 
         - `govern` was called with `unbound_reads="allow"`.
-        - The input declares no location, unless the step uploads it and its IO manager can hash it.
+        - The input declares no location, unless it is a filter list or an uploaded export, and its IO manager can
+          hash it.
         - The location is a database table, but the digest in the input's record was computed from something else, such
           as a value in an IO manager.
 
@@ -730,9 +731,9 @@ class GovernedStep(StepLifecycle):
             self._verify_at_location(context, keys[name], location)
         undeclared = [keys[name] for name, location in locations.items() if location is None]
         if undeclared and self.unbound.reads != "allow":
-            from comity.dagster_bridge.gate.upload_inputs import verify_upload_inputs
+            from comity.dagster_bridge.gate.hashed_deps import verify_exports_and_lists
 
-            verify_upload_inputs(self, context, undeclared)
+            verify_exports_and_lists(self, context, undeclared)
         self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":
             names = sorted(self.unverified_inputs)

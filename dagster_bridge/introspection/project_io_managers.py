@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import gc
 import importlib
 import re
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -559,11 +558,6 @@ class AssetLoader(AssetValueLoader):
         for key, resource in cache.items():
             if isinstance(resource, dg.IOManager) and not isinstance(resource, _LoadOnlyManager):
                 cache[key] = _LoadOnlyManager(resource, self._load)
-
-    def __exit__(self, *exc: object) -> None:
-        super().__exit__(*exc)  # type: ignore[no-untyped-call]
-        # Dagster leaves its contexts' databases to the garbage collector, and only this thread may close them.
-        gc.collect()
 
 
 def iter_sibling_op_inputs(

@@ -43,10 +43,11 @@ from comity.node.client import (
     StepRequest,
 )
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import LatestRecord, PartitionName
+from comity.node.client.stored_data_schemas import InspectionResult, LatestRecord, PartitionName
 from comity.node.client.version_responses import SkippedAsset
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
@@ -54,6 +55,7 @@ from comity.steps.node_access.preview_selection import detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.stored_content import DataLocation
 from comity.steps.storage.interfaces import FileMissingError
+from comity.steps.tables.formats import UnwritableError
 
 PARTITIONS_PER_BATCH: Final = 200
 """The number of partitions that are read between two progress messages, and evaluated in one request."""
@@ -136,6 +138,18 @@ class SelectedPartition:
             and not self.asset.node.is_external
             and not self.stored.columns
             and not self.stored.content.seal
+        )
+
+    def describe_violation(self, error: UnwritableError, permitted: PermittedOutput) -> InspectionResult:
+        """Return the inspection result for rows that failed their check with `error`."""
+        columns = [
+            name for name in self.stored.list_withheld_columns(permitted) if not looks_like_email(name)
+        ]
+        reason = error.problem
+        if len(columns) > 1:
+            reason += f" Withheld columns with values: {format_column_names(columns)}."
+        return InspectionResult(
+            self.asset.name, "violates", self.partition, self.record.actuation, reason=reason, columns=columns
         )
 
     @contextlib.contextmanager

@@ -19,14 +19,16 @@ _OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
 }
 
 
-def _format_label(core: CoalitionCore, version: Version) -> str:
+def format_version_label(core: CoalitionCore, version: Version) -> str:
     name = format_local_asset_name(core, version.body.asset)
     return f"{name} (partition {version.body.partition})" if version.body.partition else name
 
 
 def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapKind) -> RecordGap:
     name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
-    message = f"{_format_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
+    message = (
+        f"{format_version_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
+    )
     first = f"If {other} has no record, materialize or adopt it first."
     if change != "view_source":
         first = f"Materialize {other} first, or adopt it if it is external."
@@ -35,7 +37,7 @@ def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: G
 
 
 def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
-    asset, label = version.body.asset, _format_label(core, version)
+    asset, label = version.body.asset, format_version_label(core, version)
     name = format_local_asset_name(core, asset)
     rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
     if kind == "audit_mode":

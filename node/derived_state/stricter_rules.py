@@ -7,6 +7,7 @@ from typing import Final
 
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.stricter_policies import (
+    AddedRestrictions,
     find_added_restrictions,
     find_newly_withheld_columns,
 )
@@ -84,11 +85,8 @@ def describe_newly_withheld_columns(
 
 def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
     """Explain how the current rules would withhold more of a version than its permit did, or return `""` if not."""
-    record_set = core.record_set
-    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
-    if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
+    if (stricter := _compare_with_current_rules(core, version)) is None:
         return "this node does not have its permit and therefore cannot check it against the current rules"
-    stricter = find_added_restrictions(record_set, require_governance(core), version, intent, permit)
     rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
     if stricter.columns:
         return (
@@ -104,11 +102,25 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
 
 def is_refused_by_current_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     """Check whether the current rules would refuse the intent under which a version was written."""
+    stricter = _compare_with_current_rules(core, version)
+    return stricter is not None and stricter.refuses
+
+
+def lacks_current_obligations(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
+    """Check whether the current rules require a mask, row filter, or group size that a version's permit didn't."""
+    stricter = _compare_with_current_rules(core, version)
+    return stricter is not None and bool(stricter.obligations)
+
+
+def _compare_with_current_rules(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> AddedRestrictions | None:
+    """Return what the current rules add to a version's permit, or `None` if the node doesn't have that permit."""
     record_set = core.record_set
     permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
-        return False
-    return find_added_restrictions(record_set, require_governance(core), version, intent, permit).refuses
+        return None
+    return find_added_restrictions(record_set, require_governance(core), version, intent, permit)
 
 
 def require_input_meets_current_policy(

@@ -25,8 +25,8 @@ class ListBaseline(msgspec.Struct, frozen=True):
         index: The digest of the version's data subject index.
         salt: The salt of that index. Only indexes with the same salt can be compared.
         entries: The number of people on the list, which is needed even if the index is deleted.
-        exports: The assets that used this version last. It is empty if the version is retained only because the list
-            has lost its entries.
+        exports: The assets that used this version last. It is empty if no export has used the list yet, or if the
+            version is retained only because the list has lost its entries.
     """
 
     generation: int

@@ -37,3 +37,17 @@ def test_review_does_not_list_an_opt_out_list_as_a_source(tmp_path):
         assert project.run().success
         (export,) = NodeClient.from_directory(project.node.home, "reader").list_exports().exports
         assert [column.sources for column in export.columns] == [["people.id"]]
+
+
+def test_violation_that_adoption_finds_is_shown_until_the_export_is_rebuilt(tmp_path):
+    with open_project(tmp_path) as project:
+        project.add("export", pd.DataFrame({"city": ["a"], "name": "x", "phone": "y"}))
+        project.set_policy({"export": 'outgoing\nkeep = ["city"]'}, top=CLOSED)
+        assert project.run().success
+        project.write_outside()
+        assert "phone" in project.adopt()["export"]
+        assert [each["code"] for each in project.node.comity("why", "export")["warnings"]] == [
+            "inspection_failed"
+        ]
+        assert project.run().success
+        assert project.node.comity("why", "export")["warnings"] == []

@@ -239,7 +239,7 @@ def _print_setup_summary(
         "  defs = govern(defs)",
         "If you build your definitions in a function (@definitions), return govern(...) from that function"
         " instead.",
-        "To add existing tables to the lineage, run:",
+        "To add existing tables to the lineage, run this once they are no longer in audit mode:",
     )
     locations: list[str] = value["locations"]
     if not locations:

@@ -79,6 +79,11 @@ def _print_inspection_report(out: Console, report: InspectionReport) -> None:
     statuses = {entry["status"] for entry in report["assets"]}
     if "violates" in statuses:
         out.print("Materialize each asset that violates the policy again, and check who has read it since.")
+    if "unreadable" in statuses:
+        out.print("If an asset's data is missing or damaged, restore it or materialize the asset again.")
     if changed := [entry["asset"] for entry in report["assets"] if entry["status"] == "changed"]:
-        out.print("Materialize each changed asset again or, if the change was intended, record it with:")
+        out.print(
+            "Materialize each changed asset again or, if the change was intended, end"
+            " any audit mode and record it with:"
+        )
         out.print(f"  comity adopt {quote_for_shell(','.join(changed))}")

@@ -7,7 +7,7 @@ a hash nor a waiver helps, because the node applies the list from its own index.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
@@ -16,7 +16,8 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.node.client.stored_data_schemas import InputEvidence, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.exports import build_export_terms
+from comity.node.derived_state.exports import build_export_terms, is_export
+from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.record_gaps import (
     NO_KNOWN_WRITES,
     KnownWrites,
@@ -25,7 +26,8 @@ from comity.node.derived_state.record_gaps import (
     remember_lost_writes,
 )
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.versions import Version
+from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
+from comity.node.derived_state.versions import Version, list_records_across_coalitions
 
 GAP_CAUSE: Final = "content_changed"
 
@@ -38,7 +40,7 @@ def require_reliable_inputs(
     An input for which the step presents nothing, such as a filter list that the node added, isn't checked here.
 
     Raises:
-        `RequestRefusedError`: `content_changed`.
+        `RequestRefusedError`: `content_changed`, or `input_without_lineage` for the upload of an outdated export.
     """
     permits = list_step_permits(core, intent)
     by_asset = {resolve_asset_id(core, entry.asset): entry for entry in evidence}
@@ -68,6 +70,35 @@ def require_reliable_inputs(
             warnings[asset] = f"{gaps[0].message} This step reads it without a content hash. {gaps[0].advice}"
     if blocking:
         raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
+    return [*warnings.values(), *_check_outdated_exports(core, permits, by_asset.keys() - outputs)]
+
+
+def _check_outdated_exports(
+    core: CoalitionCore, permits: Sequence[CoalitionPermit], inputs: Iterable[str]
+) -> list[str]:
+    """Refuse an upload step, and return warnings for any other step, if an export predates one of its row filters.
+
+    Exports with newly withheld or masked columns are refused earlier, for every reader.
+    """
+    exports, warnings = {asset for asset in inputs if is_export(core, asset)}, dict[str, str]()
+    if not exports:
+        return []
+    is_upload = any(
+        all(group.listed and not group.columns for group in permit.intent.body.classes) for permit in permits
+    )
+    active = core.coalitions.list_active_cores()
+    for coalition, version, _ in _iter_inputs(permits):
+        asset = version.body.asset
+        if asset not in exports or asset in warnings:
+            continue
+        for recorded_in, record in list_records_across_coalitions(coalition, version):
+            if recorded_in in active and lacks_current_obligations(recorded_in, record):
+                label = format_version_label(core, version)
+                message = f"The export {label} is out of date: {explain_stricter_rules(recorded_in, record)}."
+                advice = f"Materialize {label} again."
+                if is_upload:
+                    raise RequestRefusedError("input_without_lineage", message, 409, advice)
+                warnings[asset] = f"{message} {advice}"
     return list(warnings.values())
 
 

@@ -2,7 +2,8 @@
 
 The version that an export used last is a *baseline* of the list. A baseline whose entries the list has lost is retained
 even after the export has moved on, so a rerun can't clear the warning. Only an operator's confirmation removes it.
-`node/access_checks/list_losses.py` does the comparison. Previews never change a baseline.
+Until an export has used the list, its latest complete version is the baseline. Previews never change a baseline.
+`node/access_checks/list_losses.py` does the comparison.
 """
 
 from __future__ import annotations
@@ -154,6 +155,12 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
                 _record_use(core, home, used[1].body, [body.asset])
         is_list = body.subjects and not body.partition and body.asset in find_opt_out_lists(core)
         warning = _describe_loss(core, home, body) if is_list else ""
+        if (
+            is_list
+            and not warning
+            and not any(old.exports for old in _load_history(core, home, body.asset).baselines)
+        ):
+            _record_use(core, home, body, ())
     except ConfigError as exc:
         warning = str(exc)
     return [warning] if warning else []

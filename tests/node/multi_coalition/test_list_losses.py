@@ -128,6 +128,15 @@ def test_warning_survives_reruns_until_the_loss_is_confirmed(here: StudyHarness)
     assert confirm(clinic, problem["command"], status=1)["error"]["code"] == "not_found"
 
 
+def test_loss_before_the_first_export_is_noticed(here: StudyHarness) -> None:
+    clinic = create_clinic(here)
+    assert not write_list(clinic, range(40))
+    assert write_list(clinic, range(5))
+    assert export(clinic)
+    assert list_losses(clinic) == [(35, 40)]
+    assert not any((write_list(clinic, range(40)), export(clinic), list_losses(clinic)))
+
+
 def test_threshold_counts_the_entries_that_are_missing(here: StudyHarness) -> None:
     clinic = create_clinic(here)
     for before, after, expected in (

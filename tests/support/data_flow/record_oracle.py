@@ -122,7 +122,11 @@ class RecordOracle:
         self.oracle.check_no_leaks(rows, rules, place)
 
     def check_upload(self, table, record, rows, sent, reader):
-        """Check that an upload sent no email address if the policy is closed, except after an invisible edit."""
+        """Check that a closed upload sent a filtered export, with no email address unless an edit was invisible."""
+        if record and self.oracle.own.closed and self.oracle.own.listed:
+            self.expect(
+                record.rules.listed, "an export from before its list filter is uploaded", reader, sent
+            )
         is_invisible = record and not record.is_hashed and not record.matches(rows)
         if self.oracle.own.closed and not is_invisible:
             era = "" if record and record.rules.closed else " that was recorded under an open policy"

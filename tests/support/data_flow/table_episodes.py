@@ -77,9 +77,13 @@ _ALONE = [
         ("adopt landed",),
     ),
     Episode(
+        "an export from before its list filter is not uploaded",
+        [("prepare", "pickle"), ("change_rules", replace(CLOSED, listed=True)), ("upload", "pickle", "deps")],
+        ("upload refused",),
+    ),
+    Episode(
         "a list that has shrunk causes warnings",
         [
-            ("change_rules", replace(CLOSED, listed=True)),
             ("replace_list", {0, 1}, 20),
             ("write", "pickle"),
             ("replace_list", set(), 0),

@@ -1,13 +1,14 @@
-"""Hashes the exports that an upload step lists in `deps`, through their IO managers.
+"""Hashes the filter lists and the uploaded exports that a step lists in `deps`, through their IO managers.
 
-An upload step returns no table, so its inputs are all that Comity can check. Other steps that list an input in `deps`
-compare a hash only at a declared location.
+An upload step returns no table, so its inputs are all that Comity can check. The node applies a filter list from its
+own index, which lacks anyone who was added to the stored list by hand. Other inputs in `deps` are hashed only at a
+declared location.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
@@ -21,6 +22,7 @@ from comity.dagster_bridge.introspection.project_io_managers import AssetLoader,
 from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -29,21 +31,22 @@ from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
 from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, FileMissingError, MeasuredVersion
 
 
-def verify_upload_inputs(
-    step: StepLifecycle, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
+def verify_exports_and_lists(
+    step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> None:
-    """Compare inputs with their records if the step uploads them. An input that can't be hashed remains unverified.
+    """Compare the filter lists and uploaded exports among `keys` with their records, where they can be hashed.
 
     Raises:
         `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
     """
-    if step.response.apart or not (uploaded := _list_uploaded_inputs(step, context, keys)):
+    to_hash = {*_list_uploaded_inputs(step, context, keys), *_list_filter_lists(step, context, keys)}
+    if step.response.apart or not to_hash:
         return
     graph = context.job_def.asset_layer.asset_graph
     with AssetLoader(
         getattr(graph, "source_asset_graph", graph), context.instance, _measure_stored
     ) as loader:
-        for key in uploaded:
+        for key in sorted(to_hash):
             name = get_step_asset_id(context, key)
             partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
             hashed = [
@@ -58,8 +61,20 @@ def verify_upload_inputs(
                     step.reads.pop(AssetPartitionKey(name, partition), None)
 
 
+def _list_filter_lists(
+    step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
+) -> list[dg.AssetKey]:
+    names = {
+        str(obligation.parameters.get("list")).removeprefix(f"{AssetName.from_id(output.asset).member}/")
+        for output in step.response.outputs
+        for obligation in output.obligations
+        if obligation.code in LIST_FILTERS
+    }
+    return [key for key in keys if get_step_asset_id(context, key) in names]
+
+
 def _list_uploaded_inputs(
-    step: StepLifecycle, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
+    step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> list[dg.AssetKey]:
     """List the inputs that the step may send somewhere, whether or not the policy calls the step itself an export."""
     outputs = step.response.outputs

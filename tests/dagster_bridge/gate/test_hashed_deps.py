@@ -1,4 +1,4 @@
-"""Tests that an upload step compares the exports in its `deps` with their records."""
+"""Tests that a step compares the uploaded exports and the filter lists in its `deps` with their records."""
 
 import dagster as dg
 import pandas as pd
@@ -79,3 +79,44 @@ def test_upload_with_deps_is_refused_while_a_partition_has_data_but_no_record(tm
         # A partition without data doesn't need a record.
         assert project.adopt("export") == {"export": "adopted"}
         assert project.run("upload").success
+
+
+@pytest.mark.parametrize("store", ["pickle", "pandas"])
+def test_export_is_refused_until_a_manual_change_to_its_list_is_adopted(tmp_path, store):
+    with open_project(tmp_path) as project:
+        project.add("optouts", pd.DataFrame({"id": [1]}), store, metadata={"comity/subject": "id"})
+        project.add("export", pd.DataFrame({"id": [1, 2, 3]}), deps=["optouts"])
+        project.set_policy({"export": 'outgoing\nwithout_listed = { id = "optouts" }'})
+        assert project.run().success
+        project.edit("optouts", pd.DataFrame({"id": [1, 2]}))
+        _, metadata = get_step_failure(project.run("export"), "export")
+        assert metadata["comity/causes"][0]["code"] == "content_changed"
+
+        assert project.adopt("optouts") == {"optouts": "adopted"}
+        assert project.run("export").success
+        assert list(project.load("export")["id"]) == [3]
+
+
+@pytest.mark.parametrize("setting", ['without_listed = { id = "optouts" }', 'without_flagged = ["refused"]'])
+def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
+    with open_project(tmp_path) as project:
+        project.add("optouts", pd.DataFrame({"id": [1]}), metadata={"comity/subject": "id"})
+        project.add("export", pd.DataFrame({"id": [1, 2], "refused": [True, False]}))
+        for name in ("upload", "internal"):
+            project.add(name, None, "nowhere", deps=["export"])
+        entry, closed = 'outgoing\nkeep = ["id", "refused"]\n', 'closed = ["outgoing"]\n'
+        project.set_policy({"export": entry, "upload": "outgoing"}, top=closed)
+        assert project.run().success
+
+        project.set_policy({"export": entry + setting, "upload": "outgoing"}, top=closed)
+        result = project.run("upload", "internal")
+        _, metadata = get_step_failure(result, "upload")
+        assert metadata["comity/causes"][0]["code"] == "input_without_lineage"
+        assert result.is_node_success("internal")
+        with dg.DagsterInstance.get() as instance:
+            logs = instance.all_logs(result.run_id)
+        assert any(log.step_key == "internal" and "out of date" in log.message for log in logs)
+        assert project.inspect_statuses("export") == {"export": "violates"}
+
+        assert project.run("export", "upload").success
+        assert project.inspect_statuses("export") == {"export": "matches"}
