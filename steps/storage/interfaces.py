@@ -305,11 +305,12 @@ class Storage(ABC, Generic[P, S]):
             if slot.partition
             else ("without partitions", "partitions are", "--partitions")
         )
-        command = ["comity", "node", "prune", option, str(leftover.store), f"--asset={slot.name}", "--yes"]
+        # Omit `--yes`, because a file without a sidecar may be the user's own.
+        command = ["comity", "node", "prune", option, str(leftover.store), f"--asset={slot.name}"]
         warn(
             f"{slot.name} is now written {change}, but its old {data} still stored in {leftover.location}."
-            " Comity no longer updates or filters that data, which may contain PII. If you don't need it, delete"
-            f" it with: {shlex.join(command)}"
+            " Comity no longer updates or filters that data, which may contain PII. To review it, and delete it"
+            f" if you don't need it, run: {shlex.join(command)}"
         )
 
     def with_expected_reads(self, slots: Sequence[AssetPartition]) -> Self:

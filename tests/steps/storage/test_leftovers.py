@@ -56,9 +56,9 @@ def test_suggested_command_deletes_only_the_old_data(kind, before, after):
         write(store, NEW, other.partition, path=other.path)
     assert write(store, OLD, *before) == []
     (command,) = write(store, NEW, after)
-    assert not run_comity(*command[:-1], "--json").json["removed"]
+    assert not run_comity(*command, "--json").json["removed"]
     assert has_old_rows()
-    run_comity(*command)
+    run_comity(*command, "--yes")
     assert not has_old_rows()
     for slot in (*others, AssetPartition(("own", "my orders"), after)):
         store.primary_storage.read_current(slot, "")
@@ -69,7 +69,7 @@ def test_suggested_command_deletes_only_the_old_data(kind, before, after):
 
     # After another change of partitioning, the same command would delete the current data.
     assert write(store, OLD, before[0])
-    assert run_comity(*command, "--json", status=None).json["error"]
+    assert run_comity(*command, "--yes", "--json", status=None).json["error"]
     assert has_old_rows()
 
 
@@ -80,7 +80,7 @@ def test_files_that_the_store_did_not_write_are_not_leftovers():
     mine, store = read_all_files(), comity.Files("data")
     assert write(store, OLD, "", path=("orders",)) == []
     for partition in ("a", ""):
-        run_comity(*write(store, NEW, partition, path=("orders",))[0])
+        run_comity(*write(store, NEW, partition, path=("orders",))[0], "--yes")
     assert read_all_files().keys() == {*mine, "data/orders.parquet"}
 
 
@@ -94,7 +94,7 @@ def test_script_is_warned_and_earlier_versions_are_deleted(clinic, name, caplog,
     (command,) = list_commands(caplog.messages)
     # A worker has the data, but no node directory.
     monkeypatch.setenv("COMITY_NODE", "https://127.0.0.1:1")
-    run_comity(*command)
+    run_comity(*command, "--yes")
     assert not has_old_rows()
     assert not Path("data", name).exists()
 
@@ -122,5 +122,5 @@ def test_dagster_run_warns_about_old_partitions(clinic, key, kind, monkeypatch):
             return list_commands(entry.user_message for entry in instance.all_logs(result.run_id))
 
     assert run("a") == []
-    run_comity(*run(None)[0])
+    run_comity(*run(None)[0], "--yes")
     assert run(None) == []
