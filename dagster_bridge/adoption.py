@@ -44,7 +44,7 @@ from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, S
 from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
-from comity.steps.enforcement.existing_data import require_restrictions_kept
+from comity.steps.enforcement.existing_data import check_provable_obligations, require_restrictions_kept
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.evidence.measurement import measure_context
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError
@@ -261,12 +261,8 @@ class _Adoption:
                     if selected.asset.node.is_external
                     else "Materialize the asset again."
                 )
-                problem = exc.problem
-                if exc.cause.code != NOT_ENFORCEABLE:
-                    violation = selected.describe_violation(exc, output)
-                    self.violations.append(violation)
-                    problem = violation.reason
-                selected.problem = f"{problem} {fix}"
+                violation = self._find_violation(selected, output)
+                selected.problem = f"{violation or exc.problem} {fix}"
         if content is None:
             raise _NotAdoptableError(selected.problem)
         if content.bound_by == "nothing" and selected.record.digest:
@@ -276,6 +272,16 @@ class _Adoption:
                 "Comity cannot find the asset's data. Specify its location in the `comity/data` metadata."
             )
         return content
+
+    def _find_violation(self, selected: SelectedPartition, output: PermittedOutput) -> str:
+        """Check rows that can't be adopted as an inspection would, and save and describe any violation."""
+        try:
+            check_provable_obligations(selected.stored.check, output)
+        except UnwritableError as exc:
+            if exc.cause.code != NOT_ENFORCEABLE:
+                self.violations.append(selected.describe_violation(exc, output))
+                return self.violations[-1].reason
+        return ""
 
     def _record(
         self,

@@ -8,9 +8,8 @@ declared location.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import cast
+from collections.abc import Sequence, Sized
+from functools import partial
 
 import dagster as dg
 
@@ -23,12 +22,12 @@ from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
-from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey
+from comity.steps.lifecycle.errors import ReadRefused, StepError, translate_store_errors
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, add_table_shape
-from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, FileMissingError, MeasuredVersion
 
 
 def verify_exports_and_lists(
@@ -40,25 +39,87 @@ def verify_exports_and_lists(
         `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
     """
     to_hash = {*_list_uploaded_inputs(step, context, keys), *_list_filter_lists(step, context, keys)}
+    # dbt hashes a model in its warehouse, so the value that an IO manager loads can't be compared.
+    to_hash = {key for key in to_hash if DBT_ID not in get_asset_metadata(context, key)}
     if step.response.apart or not to_hash:
         return
     graph = context.job_def.asset_layer.asset_graph
-    with AssetLoader(
-        getattr(graph, "source_asset_graph", graph), context.instance, _measure_stored
-    ) as loader:
-        for key in sorted(to_hash):
-            name = get_step_asset_id(context, key)
-            partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
-            hashed = [
-                partition
-                for partition in partitions
-                if (content := _try_to_measure(loader, context, key, partition)) is not None
-                and _verify_partition(step, name, partition, content)
-            ]
-            if hashed != partitions:
-                # An input counts as hashed only if all of its partitions are.
-                for partition in partitions:
-                    step.reads.pop(AssetPartitionKey(name, partition), None)
+    full_graph = getattr(graph, "source_asset_graph", graph)
+    for key in sorted(to_hash):
+        name = get_step_asset_id(context, key)
+        partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
+        with AssetLoader(full_graph, context.instance, partial(_verify_partition, step, name)) as loader:
+            is_hashed = _verify_partitions(loader, context, key, partitions)
+        if not is_hashed:
+            for partition in partitions:
+                step.reads.pop(AssetPartitionKey(name, partition), None)
+
+
+def _verify_partitions(
+    loader: AssetLoader, context: StepExecutionContext, key: dg.AssetKey, partitions: Sequence[str]
+) -> bool:
+    """Verify each partition that has data, and return whether a hash was compared for all partitions."""
+    config, hashed_count, error_name = context.run_config.get("resources"), 0, ""
+    for partition in partitions:
+        try:
+            if loader.load_asset_value(key, partition_key=partition or None, resource_config=config):
+                hashed_count += 1
+        except StepError:
+            raise
+        except (FileNotFoundError, FileMissingError):
+            continue
+        except Exception as exc:  # noqa: BLE001  # the project's own code may raise any exception
+            error_name = type(exc).__name__
+    if error_name:
+        context.log.warning(
+            "Comity: Could not load %s (%s), so it was not fully compared with its record. To have it verified, specify"
+            " its location in `comity/data` metadata.",
+            key.to_user_string(),
+            error_name,
+        )
+    return hashed_count == len(partitions)
+
+
+def _verify_partition(
+    step: StepLifecycle, name: str, manager: dg.IOManager, context: dg.InputContext
+) -> bool:
+    """Have the node verify the partition that an IO manager stores, and return whether it compared a hash."""
+    (partition,) = list_context_partitions(context)
+    recorded = step.fetch_recorded_media_type(name, partition)
+    # A permit omits the partitions that have no record, but the step's own code would still find their data.
+    if not recorded and not partition:
+        return False
+    if isinstance(manager, VerifyingIOManager):
+        with (
+            translate_store_errors(ReadRefused, f"Cannot verify {name}", step.response),
+            contextlib.suppress(FileMissingError),
+        ):
+            asset = manager.open_input(context)
+            # The digest of a sealed file is only its header's claim.
+            if asset.read_current(partition).sealed is None:
+                step.read_input(asset, partition)
+                return bool(recorded)
+        return False
+    content, is_empty = _measure_partition(manager, context, partition)
+    is_comparable = content.bound_by != "nothing" and _is_comparable(content.media_type, recorded)
+    if is_comparable or not (recorded or is_empty):
+        step.read_input(ProjectStoreInput(name, lambda _: (content, UNREAD)), partition)
+    return is_comparable
+
+
+def _measure_partition(
+    manager: dg.IOManager, context: dg.InputContext, partition: str
+) -> tuple[MeasuredVersion, bool]:
+    """Hash a partition in one of the project's own stores, and check whether it is empty."""
+    lake = open_lake_snapshot(manager, context, partition) if get_lake_manager_kind(manager) else None
+    if lake is not None:
+        return lake.measure_content(), not lake.files
+    content, value = measure_with_manager(manager, context)
+    if value is UNREAD:
+        return content, False
+    if value is None or isinstance(value, Sized):
+        return content, value is None or len(value) == 0
+    return content, content.bound_by != "value" and not add_table_shape(content, value, None).rows
 
 
 def _list_filter_lists(
@@ -90,21 +151,10 @@ def _stores_tables(context: StepExecutionContext) -> bool:
     """Check whether all of a step's assets are known to be tables, to which Comity applies the step's own permit."""
     for producer in iter_step_producers(context):
         value_type = producer.infer_value_type()
-        may_be_upload = value_type is object or issubclass(value_type, NON_DATA_TYPES)
+        may_be_upload = value_type is object or issubclass(value_type, (*NON_DATA_TYPES, dict, list, tuple))
         if may_be_upload and DBT_ID not in get_asset_metadata(context, producer.key):
             return False
     return True
-
-
-def _verify_partition(step: StepLifecycle, name: str, partition: str, content: MeasuredVersion) -> bool:
-    """Have the node verify a stored partition, and return whether it compared a hash."""
-    recorded = step.fetch_recorded_media_type(name, partition)
-    is_comparable = _is_comparable(content.media_type, recorded)
-    # A permit omits the partitions that have no record, but the step's own code would still find their data.
-    has_data = content.bound_by != "table" or content.rows > 0
-    if is_comparable or (partition and has_data and not recorded):
-        step.read_input(ProjectStoreInput(name, lambda _: (content, UNREAD)), partition)
-    return is_comparable
 
 
 def _is_comparable(measured: str, recorded: str) -> bool:
@@ -112,35 +162,3 @@ def _is_comparable(measured: str, recorded: str) -> bool:
     is_same_place = is_engine_table(measured) == is_engine_table(recorded)
     is_same_lake = measured.startswith(LAKE_TABLE_MEDIA_TYPE) == recorded.startswith(LAKE_TABLE_MEDIA_TYPE)
     return bool(recorded) and is_same_place and is_same_lake
-
-
-def _try_to_measure(
-    loader: AssetLoader, context: StepExecutionContext, key: dg.AssetKey, partition: str
-) -> MeasuredVersion | None:
-    # The IO manager may need run configuration that this step lacks, and the project's code may raise any exception.
-    with contextlib.suppress(Exception):
-        config = context.run_config.get("resources")
-        content = cast(
-            "MeasuredVersion",
-            loader.load_asset_value(key, partition_key=partition or None, resource_config=config),
-        )
-        # The digest of a sealed file is only its header's claim.
-        return None if content.seal or content.bound_by == "nothing" else content
-    return None
-
-
-def _measure_stored(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion:
-    if isinstance(manager, VerifyingIOManager):
-        try:
-            return manager.kept(context)
-        except FileMissingError:
-            raise
-        except ComityError:
-            # Comity can read whatever it wrote, so this matches no record.
-            return replace(UNBOUND, bound_by="")
-    (partition,) = list_context_partitions(context)
-    lake = open_lake_snapshot(manager, context, partition) if get_lake_manager_kind(manager) else None
-    if lake is not None:
-        return lake.measure_content()
-    content, value = measure_with_manager(manager, context)
-    return content if value is UNREAD or value is None else add_table_shape(content, value, None)

@@ -32,6 +32,7 @@ from comity.steps.project_stores.stored_content import (
     measure_loaded_value,
     measure_path,
 )
+from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import MeasuredVersion
 
 UnboundReads: TypeAlias = Literal["refuse", "declared", "allow"]
@@ -84,6 +85,7 @@ class VerifyingIOManager(Protocol):
     - `prepare_step` is called before the step's function runs, and raises if an asset's permitted outputs can't be
       stored.
     - `kept` describes the version that is currently stored, and `read_stored` also returns its table.
+    - `open_input` returns the store's handle for an input.
     """
 
     def load_input(self, context: dg.InputContext) -> object: ...
@@ -101,6 +103,8 @@ class VerifyingIOManager(Protocol):
     ) -> None: ...
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion: ...
+
+    def open_input(self, context: dg.InputContext) -> InputAsset[Any]: ...
 
     def read_stored(self, context: dg.InputContext) -> tuple[MeasuredVersion, object]: ...
 

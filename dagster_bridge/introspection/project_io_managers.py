@@ -534,7 +534,19 @@ class _LoadOnlyManager(dg.IOManager):
         return self._load(self._manager, context)
 
 
-class AssetLoader(AssetValueLoader):
+class _RunConfigLoader(AssetValueLoader):
+    """A loader that accepts a run's whole resource configuration. Dagster's own loader rejects unneeded entries."""
+
+    def _ensure_resource_instances_in_cache(
+        self,
+        resource_defs: Mapping[str, dg.ResourceDefinition],
+        resource_config: Mapping[str, Any] | None = None,
+    ) -> None:
+        needed = {key: config for key, config in (resource_config or {}).items() if key in resource_defs}
+        super()._ensure_resource_instances_in_cache(resource_defs, needed)
+
+
+class AssetLoader(_RunConfigLoader):
     """A loader that reads assets outside of a run by passing each asset's IO manager to a custom load function."""
 
     def __init__(self, graph: Any, instance: dg.DagsterInstance, load: LoadFunction) -> None:
@@ -573,7 +585,7 @@ def iter_sibling_op_inputs(
 
     def load(key: dg.AssetKey, input_def: Any, partition: str) -> object:
         upstream = {key: context.job_def.asset_layer.get(key).assets_def}
-        loader: Any = dg.AssetValueLoader(upstream, instance=context.instance)
+        loader: Any = _RunConfigLoader(upstream, instance=context.instance)
         with loader:
             return loader.load_asset_value(
                 key,

@@ -399,6 +399,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """
         return self.read_stored(context)[0]
 
+    def open_input(self, context: dg.InputContext) -> InputAsset[Any]:
+        """Return the store's handle for an input, through which a step can verify it without parsing it."""
+        return _resolve_input_asset(self._build_store(), context)
+
     def read_stored(self, context: dg.InputContext) -> tuple[MeasuredVersion, object]:
         """Return what `kept` returns, together with the unverified table, which is `None` if it is sealed."""
         from comity.steps.tables.arrow import get_column_names

@@ -37,6 +37,7 @@ from comity.dagster_bridge.introspection.return_types import parse_function
 from comity.node.client.export_detection import ProjectAsset
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
+from comity.steps.project_stores.stored_content import DATA
 
 _COLUMN_METADATA_KEYS: Final = (COLUMN_SCHEMA, "dataframe_columns")
 """The metadata keys that list all columns of a materialized table. Dagster's database IO managers use the second key.
@@ -88,6 +89,7 @@ def discover_tables(
                 get_dbt_folder(node.metadata),
                 get_dbt_schema(node.metadata),
                 [write.call for write in find_dbt_writes(node.metadata)],
+                has_location=DBT_ID in node.metadata or DATA in node.metadata,
             )
     return [tables[path] for path in sorted(tables)]
 

@@ -49,6 +49,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         selected: the columns that appear in a dbt model's SQL or YAML. The list includes `*` if there may be more.
         sources: the input columns that each column is derived from. An input column is omitted if it has the same name
             as the derived column.
+        has_location: whether the asset is a dbt node, or declares where it stores its data.
     """
 
     asset: str
@@ -66,6 +67,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
     file_writes: Sequence[str] = ()
     selected: Sequence[str] = ()
     sources: Mapping[str, Sequence[str]] = {}
+    has_location: bool = False
 
     @property
     def all_columns(self) -> Sequence[str]:

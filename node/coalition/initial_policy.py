@@ -338,9 +338,11 @@ def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProp
     read = {parent for proposal in proposals for parent in proposal.table.parents}
     for proposal in proposals:
         table = proposal.table
-        # A dbt Python model, which has a folder, counts as tableless although it stores a table.
         is_upload = (
-            table.tableless and not table.folder and bool(table.parents) and exports.issuperset(table.parents)
+            table.tableless
+            and not table.has_location
+            and bool(table.parents)
+            and exports.issuperset(table.parents)
         )
         if is_upload and table.asset not in read and not proposal.export_reason:
             reason = "it reads only exports and returns no table, as an upload step does"

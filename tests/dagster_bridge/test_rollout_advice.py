@@ -51,3 +51,12 @@ def test_violation_that_adoption_finds_is_shown_until_the_export_is_rebuilt(tmp_
         ]
         assert project.run().success
         assert project.node.comity("why", "export")["warnings"] == []
+
+
+def test_misspelled_subject_column_is_not_shown_as_a_violation(tmp_path):
+    with open_project(tmp_path) as project:
+        project.add("people", pd.DataFrame({"id": [1]}), metadata={"comity/subject": "idd"})
+        project.set_policy({})
+        project.write_outside()
+        assert "idd" in project.adopt()["people"]
+        assert project.node.reader().get_stored_data_status()["inspected"]["violates"] == 0

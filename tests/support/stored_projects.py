@@ -180,7 +180,9 @@ class Project:
             options["io_manager_key"] = "io_manager" if asset.store == "pickle" else asset.store
         return dg.asset(name=name, **options)(function)
 
-    def run(self, *names: str, partition: str | None = None, is_governed: bool = True) -> Any:
+    def run(
+        self, *names: str, partition: str | None = None, is_governed: bool = True, config: Any = None
+    ) -> Any:
         """Materialize some assets, or all of them, and return the result whether or not the run succeeds."""
         defs = self.build_definitions(is_governed=is_governed)
         with dg.DagsterInstance.get() as instance:
@@ -189,6 +191,7 @@ class Project:
                 selection=list(names) or None,
                 resources=defs.resources,
                 partition_key=partition,
+                run_config=config,
                 instance=instance,
                 raise_on_error=False,
             )

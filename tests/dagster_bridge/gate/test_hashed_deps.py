@@ -120,3 +120,33 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
 
         assert project.run("export", "upload").success
         assert project.inspect_statuses("export") == {"export": "matches"}
+
+
+@pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+def test_run_config_for_another_resource_does_not_disable_the_check(tmp_path):
+    def build_upload():
+        sftp = dg.ResourceDefinition(lambda _: None, {"host": str})
+        return dg.asset(name="upload", deps=["export"], resource_defs={"sftp": sftp})(lambda: {"status": 200})
+
+    with open_project(tmp_path) as project:
+        project.add("export", pd.DataFrame({"city": ["a"]}))
+        project.extra.append(build_upload)
+        project.set_policy({"export": "outgoing"})
+        config = {"resources": {"sftp": {"config": {"host": "vendor.example"}}}}
+        assert project.run(config=config).success
+        pd.DataFrame({"city": ["ann@mail.example"]}).to_pickle(project.get_path("export"))
+        _, metadata = get_step_failure(project.run("upload", config=config), "upload")
+        assert metadata["comity/causes"][0]["code"] == "content_changed"
+
+
+@pytest.mark.parametrize("store", COMITY_STORES)
+def test_export_uses_a_list_that_was_rolled_back(tmp_path, store):
+    with open_project(tmp_path) as project:
+        project.add("export", pd.DataFrame({"id": [1, 2, 3]}), deps=["optouts"])
+        project.set_policy({"export": 'outgoing\nwithout_listed = { id = "optouts" }'})
+        for ids in ([1, 2], [1]):
+            project.add("optouts", pd.DataFrame({"id": ids}), store, metadata={"comity/subject": "id"})
+            assert project.run("optouts").success
+        project.node.comity("invalidate", "optouts")
+        assert project.run("export").success
+        assert list(project.load("export")["id"]) == [3]

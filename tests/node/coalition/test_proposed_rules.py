@@ -309,6 +309,7 @@ def test_closed_policy_proposes_an_upload_step_as_an_export(*, is_closed: bool) 
         ProjectAsset("vendor_export", parents=["people"]),
         ProjectAsset("send", parents=["vendor_export"], tableless=True),
         ProjectAsset("notify", parents=["vendor_export", "people"], tableless=True),
+        ProjectAsset("stats", parents=["vendor_export"], tableless=True, has_location=True),
         ProjectAsset("summary", parents=["vendor_export"]),
     ]
     _, proposals = generate_policy_files(tables, (), is_closed=is_closed)
