@@ -23,7 +23,6 @@ from comity.dagster_bridge.introspection.asset_facts import (
     list_view_parents,
 )
 from comity.dagster_bridge.projects.selection import ProjectError
-from comity.dagster_bridge.stored_data.predicted_permits import PermitPrediction
 from comity.dagster_bridge.stored_data.project import (
     PARTNER_REASON,
     SelectedAsset,
@@ -98,12 +97,10 @@ class _Adoption:
                 )
             else:
                 assets.append(asset)
-        partitions: list[SelectedPartition] = []
-        for batch in self.project.iter_batches(assets, self.say):
-            self._compare_with_records([selected for selected in batch if not selected.problem])
-            partitions += batch
         found: list[SelectedPartition] = []
-        for selected in partitions:
+        for selected in (each for batch in self.project.iter_batches(assets, self.say) for each in batch):
+            if not selected.problem:
+                self._compare_with_record(selected)
             if selected.record.excluded == "partner":
                 self.skip(selected, PARTNER_REASON)
             elif selected.problem:
@@ -113,26 +110,15 @@ class _Adoption:
                 found.append(selected)
         return found
 
-    def _compare_with_records(self, partitions: Sequence[SelectedPartition]) -> None:
-        """Find the partitions that are `unchanged` or `reshaped`."""
-        with_other_columns: list[SelectedPartition] = []
-        for selected in partitions:
-            stored, record = selected.stored, selected.record
-            with selected.catch_read_errors():
-                if stored.matches(record) or stored.is_compacted(record):
-                    self.unchanged.add(selected)
-                # Loading a file for its columns may reveal that it only refers to the data, which then has no hash.
-                elif stored.columns and not record.digest and any(stored.list_column_changes(record)):
-                    with_other_columns.append(selected)
-        # Only the policy tells a new, empty column from the placeholder of a withheld one.
-        prediction = PermitPrediction(self.project)
-        prediction.predict_permits(with_other_columns)
-        for selected in with_other_columns:
-            with selected.catch_read_errors():
-                if any(
-                    selected.stored.list_column_changes(selected.record, prediction.permits.get(selected))
-                ):
-                    self.reshaped.add(selected)
+    def _compare_with_record(self, selected: SelectedPartition) -> None:
+        """Add a partition to `unchanged` or `reshaped` if it belongs there."""
+        stored, record = selected.stored, selected.record
+        with selected.catch_read_errors():
+            if stored.matches(record) or stored.is_compacted(record):
+                self.unchanged.add(selected)
+            # Loading a file for its columns may reveal that it only refers to the data, which then has no hash.
+            elif stored.columns and not record.digest and any(stored.list_column_changes(record)):
+                self.reshaped.add(selected)
 
     def plan(
         self, partitions: Sequence[SelectedPartition], governed: GovernedAssets | None

@@ -186,7 +186,7 @@ def _compare_and_check(
             if exc.cause.code != NOT_ENFORCEABLE:
                 return replace(selected.describe_violation(exc, permitted), unchecked=result.unchecked)
             unchecked.append(f"the current policy ({exc.problem})")
-    status, reason = _compare_with_record(selected, permitted)
+    status, reason = _compare_with_record(selected)
     if status not in FAILED_INSPECTIONS and (lists := _list_unapplied_filters(record, permitted)):
         reason = f"It was recorded without {lists[0]}, which the current policy requires."
         return replace(result, status="violates", reason=reason)
@@ -205,9 +205,7 @@ def _list_unapplied_filters(record: LatestRecord, permitted: PermittedOutput | N
     )
 
 
-def _compare_with_record(
-    selected: SelectedPartition, permitted: PermittedOutput | None
-) -> tuple[InspectionStatus, str]:
+def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus, str]:
     stored, record = selected.stored, selected.record
     if not record.actuation:
         return "changed", "The stored data has no record."
@@ -215,7 +213,7 @@ def _compare_with_record(
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
         return "unreadable", _NO_LOCATION
-    difference = _describe_column_changes(*stored.list_column_changes(record, permitted))
+    difference = _describe_column_changes(*stored.list_column_changes(record))
     if stored.is_comparable(record):
         if stored.content.digest == record.rolled_back_digest:
             return (

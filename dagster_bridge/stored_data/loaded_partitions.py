@@ -90,7 +90,14 @@ class _TablePartition(StoredPartition):
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         table = self.open_table()
-        return self._list_non_empty(table, names) if table is not None else []
+        if table is None:
+            return list(names)
+        if table.spark_frame is None:
+            return self._list_non_empty(table, names)
+        from comity.steps.project_stores.spark_frames import FrameRows, open_frame_as_view
+
+        with open_frame_as_view(table.spark_frame, redact=True) as (engine, rows):
+            return FrameRows(engine, rows, "older").list_non_empty_columns(list(names))
 
     def _list_withheld(self, table: InspectedTable, permitted: PermittedOutput) -> list[str]:
         allowed = find_allowed_columns(table.names, permitted, fold_case)

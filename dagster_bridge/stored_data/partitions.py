@@ -73,13 +73,11 @@ class StoredPartition:
         del record
         return False
 
-    def list_column_changes(
-        self, record: LatestRecord, permitted: PermittedOutput | None = None
-    ) -> tuple[list[str], list[str]]:
+    def list_column_changes(self, record: LatestRecord) -> tuple[list[str], list[str]]:
         """Return the columns that were added and removed since a record. There are none if either list is unknown.
 
         A record omits the bookkeeping columns of the loading tool dlt, and includes the columns of dlt's child tables.
-        An empty column doesn't count as added if the record or `permitted` withholds it.
+        An empty column doesn't count as added if it may be the placeholder of a withheld column.
         """
         if not (self.columns and record.columns):
             return [], []
@@ -88,11 +86,9 @@ class StoredPartition:
             name for name in record.columns if name.casefold() not in new and NESTED_SEPARATOR not in name
         ]
         added = [name for name in self.columns if name.casefold() not in old and not name.startswith("_dlt_")]
-        allowed = added if permitted is None else permitted.filter_allowed_columns(added)
-        recorded_as_withheld = set(map(str.casefold, record.withheld))
-        withheld = [name for name in added if name not in allowed or name.casefold() in recorded_as_withheld]
-        placeholders = set(withheld).difference(self.list_non_empty_columns(withheld) if withheld else ())
-        return [name for name in added if name not in placeholders], removed
+        if added and record.limits_columns:
+            added = self.list_non_empty_columns(added)
+        return added, removed
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         """Return the columns among `names` in which Comity finds a value."""

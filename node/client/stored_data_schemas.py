@@ -111,8 +111,8 @@ class LatestRecord:
     purpose: str = ""
     rolled_back_digest: str = ""
     """The content digest of a newer version that was rolled back, which the store may still contain."""
-    withheld: list[str] = field(default_factory=list[str])
-    """The columns that the record lists as removed. In a database table, they may remain as empty placeholders."""
+    limits_columns: bool = False
+    """Whether its permit excluded any columns, which may then remain in a database table as empty placeholders."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
+from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.attestation.state_machines.invalidation import resolve_head_version
 from comity.node.client.step_schemas import CodedReason, ColumnAnnotationSpec
@@ -25,6 +26,7 @@ from comity.node.derived_state.versions import (
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.column_classes import PLAIN, WITHOUT_CLASS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -153,9 +155,7 @@ def describe_latest_record(
         size=content.size,
         media_type=content.media_type,
         columns=list(map(unescape_column_name, content.columns)),
-        withheld=sorted(
-            {unescape_column_name(name) for _, version in latest.records for name in version.body.withheld}
-        ),
+        limits_columns=any(_limits_columns(*record) for record in latest.records),
         restrictions=restrictions,
         is_sealed=bool(latest.body.seal),
         is_checked=not (was_adopted or has_older_rules),
@@ -166,6 +166,13 @@ def describe_latest_record(
         if rolled_back and rolled_back.is_hashed
         else "",
         is_refused=with_refusals and any(is_refused_by_current_rules(*record) for record in latest.records),
+    )
+
+
+def _limits_columns(core: CoalitionCore, version: Version) -> bool:
+    permitted = find_permitted_partition(version.body, core.record_set.get)
+    return (
+        permitted is None or bool(permitted.group.columns) or permitted.claim.mode is not OutcomeKind.EXECUTE
     )
 
 

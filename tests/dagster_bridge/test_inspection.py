@@ -133,8 +133,9 @@ def test_unhashed_table_is_compared_by_columns(project):
     assert project.adopt("large") == {}
 
 
-def test_placeholder_of_a_withheld_column_is_a_change_only_once_it_has_values(project):
-    project.set_policy({"large": 'internal\nunbound = true\ndrop = ["name"]'})
+@pytest.mark.parametrize("entry", ['internal\ndrop = ["name"]\n', KEEP])
+def test_placeholder_of_a_withheld_column_is_a_change_only_once_it_has_values(project, entry):
+    project.set_policy({"large": entry + "unbound = true"})
     location = comity.Table("large", "warehouse", digest=False)
     project.add("large", build_table(1, name=SECRET), "table", metadata={"comity/data": location})
     project.write_outside()
