@@ -297,11 +297,22 @@ class RandomClinic(Clinic):
             return
         if not self.operations.oracle.trail:
             self.operations.do("begin")
+        earlier_findings = set(self.operations.oracle.findings)
         operations += draw_episodes(self.generator, self.operations.at.members, 3)
         for operation in [*operations, ("clean_up",)]:
             with self._report_exceptions(operation[0]):
                 self.operations.do(*operation)
         self.operations.done["episodes"] += 4
+        self._print_progress(earlier_findings)
+
+    def _print_progress(self, earlier_findings):
+        """Print the number of episodes and any new findings, so that nobody has to wait for the end of a long run."""
+        new = {
+            key: value
+            for key, value in self.operations.oracle.findings.items()
+            if key not in earlier_findings
+        }
+        print(f"episodes: {self.operations.done['episodes']}", format_findings(new), flush=True)  # noqa: T201
 
     def teardown(self):
         with self._report_exceptions("teardown"):
