@@ -30,6 +30,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
+from dagster_databases import close_databases, speed_up_dagster_databases
 from data_flow.claim_operations import ClaimOperations
 from data_flow.deployment import STUDY
 from data_flow.list_operations import ListOperations
@@ -386,7 +387,9 @@ def test_random_episodes_leak_nothing(monkeypatch):
     for number in itertools.count(1000 * FIRST_SEED):
         generator = random.Random(number)
         machine = partial(RandomClinic, 1 + (FIRST_SEED + number) % 2, findings, done, deadline, generator)
-        run_state_machine_as_test(seed(number)(machine), settings=build_settings(12))
+        with speed_up_dagster_databases():
+            run_state_machine_as_test(seed(number)(machine), settings=build_settings(12))
+        close_databases()
         if time.monotonic() > deadline:
             break
     print(f"done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import requests
 
+from comity.node.client.coalition_choice import COALITION_HEADER
 from command_line import run_comity
 from data_flow.deployment import OWN
 from data_flow.record_oracle import list_filled_columns
@@ -23,8 +24,9 @@ class ClaimOperations(TableOperations):
                 record = self._find_record(name) if table.member == "clinic" else None
                 asset = self.files.get_asset(name)
                 if record:
+                    coalition = self._find_latest_coalition(name)
                     self._check_why(
-                        name, record, self.at.run_json_command("why", asset, "--coalition", OWN), "why"
+                        name, record, self.at.run_json_command("why", asset, "--coalition", coalition), "why"
                     )
                     self._check_why(name, record, web_ui.get("why", name=asset), "the web UI's why")
                 if table.is_export:
@@ -92,5 +94,7 @@ class WebUiSession(requests.Session):
 
     def get(self, route, **parameters):
         response = super().get(f"{self.origin}/api/{route}", params=parameters)
+        if response.status_code == 409 and (error := response.json())["code"] == "coalition_other":
+            response = super().get(response.url, headers={COALITION_HEADER: error["hint"]})
         response.raise_for_status()
         return response.json()

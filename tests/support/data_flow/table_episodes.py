@@ -127,6 +127,24 @@ _WITH_PARTNER = [
         ],
         ("write derived", "write ungoverned"),
     ),
+    Episode(
+        "a record that the partner returns after a restore describes the data",
+        [
+            ("prepare", "hashed"),
+            ("back_up",),
+            ("write", "hashed"),
+            ("restore",),
+            ("settle",),
+            ("read_in_script", "hashed"),
+            ("inspect", "hashed"),
+            ("edit", "hashed", "remove a row"),
+            ("inspect", "hashed"),
+            ("compare_claims",),
+            ("adopt", "hashed"),
+            ("compare_claims",),
+        ],
+        ("restore", "inspect changed", "doubtful record shown"),
+    ),
 ]
 FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 """The episodes that CI runs, by the deployment's number of coalitions."""

@@ -88,6 +88,9 @@ class TableOperations(Operations):
             self.files.write(name, [row | {"batch": self.given["batch"]} for row in self.given["people"]])
             self.records.touched.add(asset)
         else:
+            if table.store == "duckdb":
+                # The IO manager inserts by position, which would mix up the columns of an edited table.
+                self.files.write(name, [])
             run = self._materialize(asset, shape, table.member, is_governed=False)
             self._note_unrecorded_write(asset, run, "write ungoverned")
 
@@ -193,8 +196,6 @@ class TableOperations(Operations):
             is_unchanged = (self._find_record(name), self.files.read(name)) == (record, rows)
             self.oracle.expect(is_unchanged, "an inspection changes data or records", name)
             status = statuses.get(asset := self.files.get_asset(name))
-            if self._has_newer_record_in_study(name):
-                continue
             self.records.check_inspection(STORED_TABLES[name], asset, record, rows, status)
             self.done[f"inspect {status}"] += 1
 
@@ -261,7 +262,7 @@ class TableOperations(Operations):
         return (
             shown is not None
             and not (shown["against"] or shown["marks"])
-            and shown["actuation"] not in self.records.known[table.member].audited
+            and self.records.records[shown["actuation"]].id not in self.records.known[table.member].audited
             and asset not in self.records.touched
             and not self.records.is_write_lost(table, asset)
         )
@@ -280,15 +281,18 @@ class TableOperations(Operations):
     def _get_conditions(self):
         return (self.oracle.own, self.oracle.study, self.disruptions)
 
-    def _has_newer_record_in_study(self, name):
-        """Check whether the partner has returned a record that the clinic's own coalition lost in a restore."""
-        if not (self.was_restored and STUDY in self.at.coalitions and STORED_TABLES[name].is_export):
-            return False
+    def _find_latest_coalition(self, name):
+        """Return the coalition with a table's latest record. A partner may return a record that a restore lost."""
+        if not (self.was_restored and self._is_recorded_twice(name)):
+            return _get_coalition(name)
         own, shared = (self._show_latest_version(name, coalition) for coalition in (OWN, STUDY))
-        return bool(shared) and (not own or shared["generation"] > own["generation"])
+        return STUDY if shared and (not own or shared["generation"] > own["generation"]) else OWN
+
+    def _is_recorded_twice(self, name):
+        return STUDY in self.at.coalitions and STORED_TABLES[name].is_export
 
     def _show_latest_version(self, name, coalition=""):
-        coalition = coalition or _get_coalition(name)
+        coalition = coalition or self._find_latest_coalition(name)
         arguments = ("lineage", "show", self.files.get_asset(name), "--coalition", coalition)
         lineage = self.at.run_json_command(*arguments, member=STORED_TABLES[name].member)
         return lineage["actuations"][0] if lineage else None
@@ -305,6 +309,8 @@ class TableOperations(Operations):
             return None
         record = Record(shown, rows, self.oracle.outgoing, self._get_conditions())
         self.records.add_record(table, self.files.get_asset(name), record)
+        if self._is_recorded_twice(name) and (shared := self._show_latest_version(name, STUDY)):
+            self.records.records.setdefault(shared["actuation"], record)
         self.oracle.check_record_matches_table(
             shown | {"rows": shown["rows"] or len(rows)}, rows, rows, None, name
         )

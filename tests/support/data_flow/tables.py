@@ -126,6 +126,8 @@ class TableFiles:
         self.names[table] = f"{table}_v2" if old == table else table
         if has_data and STORED_TABLES[table].store == "duckdb":
             with self.connect() as database:
+                # An earlier rename may have left an empty table behind.
+                database.execute(f"DROP TABLE IF EXISTS {self.get_relation(table)}")
                 database.execute(f"ALTER TABLE {_get_schema(table)}.{old} RENAME TO {self.names[table]}")
         elif has_data:
             path.rename(self._get_path(table))
