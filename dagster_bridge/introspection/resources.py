@@ -18,18 +18,21 @@ from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 
 
-def bind_connection_resource(table: Table, scope: StepExecutionContext | dg.Definitions) -> Table:
+def bind_connection_resource(
+    table: Table, scope: StepExecutionContext | dg.Definitions, instance: dg.DagsterInstance | None = None
+) -> Table:
     """Return a copy of a `comity.Table` that can open the Dagster resource given as its connection.
 
     A table with any other kind of connection is returned unchanged. `scope` is where resources are looked up: the
-    running step's context or, outside of a run, the project's definitions.
+    running step's context or, outside of a run, the project's definitions. Outside of a run, pass `instance` to keep
+    Dagster from creating a temporary instance for every connection.
     """
     source: Any = table.connection
     if isinstance(source, dg.ConfigurableResource):
         # The resource's `EnvVar` fields haven't been resolved yet.
         return replace(table, connection=source.process_config_and_initialize_cm)
     return (
-        replace(table, connection=partial(_open_resource, scope, source))
+        replace(table, connection=partial(_open_resource, scope, source, instance))
         if isinstance(source, str)
         else table
     )
@@ -48,7 +51,7 @@ def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
 
 
 @contextlib.contextmanager
-def _open_resource(scope: Any, path: str) -> Generator[object]:
+def _open_resource(scope: Any, path: str, instance: dg.DagsterInstance | None) -> Generator[object]:
     """Open a Dagster resource by its key, or get one of its attributes by a dotted path such as `warehouse.open`.
 
     If the run has already instantiated the resource, that instance is used.
@@ -63,7 +66,11 @@ def _open_resource(scope: Any, path: str) -> Generator[object]:
                 pair for assets in iter_executable_assets(scope) for pair in assets.resource_defs.items()
             )
             resources = _build_resource(
-                wrap_resources_for_execution({**asset_resources, **(scope.resources or {})}), key, {}, stack
+                wrap_resources_for_execution({**asset_resources, **(scope.resources or {})}),
+                key,
+                {},
+                stack,
+                instance=instance,
             )
         elif key in scope.scoped_resources_builder.resource_instance_dict:
             resources = scope.scoped_resources_builder.build({key})

@@ -38,12 +38,14 @@ class DeclaredTable:
     definitions: dg.Definitions
     node: Any
     table: Table
+    instance: dg.DagsterInstance | None = None
 
     @contextlib.contextmanager
     def open_partition(self, partition: str = "") -> Generator[tuple[ConnectedTable, PartitionFilter]]:
         """Connect to the table, and yield it with a filter that selects the rows of one partition."""
         with open_table(
-            bind_connection_resource(self.table, self.definitions), "/".join(self.node.key.path)
+            bind_connection_resource(self.table, self.definitions, self.instance),
+            "/".join(self.node.key.path),
         ) as target:
             yield target, get_partition_conditions(self.node, partition, self.table.partition_column)
 

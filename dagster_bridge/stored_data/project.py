@@ -270,7 +270,7 @@ class StoredProject:
     def _open_partition(self, selected: SelectedPartition, *, avoids_charges: bool) -> StoredPartition:
         asset, partition = selected.asset, selected.partition
         if isinstance(asset.location, Table):
-            table = DeclaredTable(self.definitions, asset.node, asset.location)
+            table = DeclaredTable(self.definitions, asset.node, asset.location, self.instance)
             asset.table, asset.location = table if table.contains_asset_data() else None, None
         if asset.table is not None:
             return EnginePartition.open(
