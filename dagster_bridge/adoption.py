@@ -7,6 +7,7 @@ record lists the version that it replaces but no upstream assets, because nobody
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -103,6 +104,9 @@ class _Adoption:
                 self._compare_with_record(selected)
             if selected.record.excluded == "partner":
                 self.skip(selected, PARTNER_REASON)
+            elif selected.record.excluded == "ungoverned" and _is_source_list(selected.asset):
+                # It could get a record along with other assets, but later changes to it couldn't be adopted.
+                self.skip(selected, _explain_missing_entry(selected.asset))
             elif selected.problem:
                 label = "no data was found" if selected.is_missing else "the data could not be read"
                 self.skip(selected, f"{label}: {selected.problem}", kind="unread")
@@ -352,6 +356,19 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         return adoption.finish_report()
 
 
+def _is_source_list(asset: SelectedAsset) -> bool:
+    """Check whether an asset can serve as a filter list, and has no input through which a policy could govern it."""
+    return bool(get_subject_column(asset.node.metadata)) and not asset.node.parent_keys
+
+
+def _explain_missing_entry(asset: SelectedAsset) -> str:
+    pattern = json.dumps(f"*/{asset.display_name}", ensure_ascii=False)
+    return (
+        f"no policy covers it. To govern it, add an [[assets]] entry with pattern = {pattern} and"
+        ' data_class = "internal" to your policy, publish the policy, and adopt the asset again.'
+    )
+
+
 def _list_parents(graph: Any, key: dg.AssetKey) -> list[str]:
     return sorted(get_asset_id_from_graph(graph, parent) for parent in graph.get(key).parent_keys)
 
@@ -394,7 +411,9 @@ def _require_permitted(lifecycle: StepLifecycle, selected: SelectedPartition) ->
     name, response = selected.asset.name, lifecycle.response
     output = lifecycle.find_output(name, selected.partition)
     if response.outcome == "ungoverned":
-        raise _NotAdoptableError("no policy covers it")
+        raise _NotAdoptableError(
+            _explain_missing_entry(selected.asset) if selected.record.actuation else "no policy covers it"
+        )
     if output is None or output.mode not in PERMITTED_OUTCOMES:
         reasons = next(
             (entry for entry in response.left_out if AssetName.from_id(entry.asset).path == name), response

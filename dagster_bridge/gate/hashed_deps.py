@@ -10,16 +10,18 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence, Sized
 from functools import partial
+from typing import Final
 
 import dagster as dg
 
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, measure_with_manager
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
-from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.internals import CheckError, StepExecutionContext
 from comity.dagster_bridge.introspection.lake_managers import get_lake_manager_kind, open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, list_context_partitions
 from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
+from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey
@@ -27,7 +29,23 @@ from comity.steps.lifecycle.errors import ReadRefused, StepError, translate_stor
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, add_table_shape
-from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, FileMissingError, MeasuredVersion
+from comity.steps.storage.interfaces import (
+    LAKE_TABLE_MEDIA_TYPE,
+    FileMissingError,
+    MeasuredVersion,
+    describe_asset_partition,
+)
+
+_INCONCLUSIVE_ERRORS: Final = (
+    FileNotFoundError,
+    AttributeError,
+    LookupError,
+    NotImplementedError,
+    TypeError,
+    CheckError,
+    dg.DagsterError,
+)
+"""The errors that say nothing against stored data: there is none, or its IO manager needs a real input's context."""
 
 
 def verify_exports_and_lists(
@@ -100,7 +118,18 @@ def _verify_partition(
                 step.read_input(asset, partition)
                 return bool(recorded)
         return False
-    content, is_empty = _measure_partition(manager, context, partition)
+    try:
+        content, is_empty = _measure_partition(manager, context, partition)
+    except Exception as exc:
+        if not (recorded and _is_closed_upload(step)) or isinstance(exc, _INCONCLUSIVE_ERRORS):
+            raise
+        # The error's own message may quote the data.
+        text = (
+            f"{describe_asset_partition(name, partition)} could be loaded when it was recorded, but loading it now"
+            f" raises {type(exc).__name__}, so it can't be verified for the upload. If the data is damaged or was"
+            " replaced, materialize it again."
+        )
+        raise ReadRefused(text, [CodedReason("input_not_bound", {"asset": name})], step.response) from None
     is_comparable = content.bound_by != "nothing" and _is_comparable(content.media_type, recorded)
     if is_comparable or not (recorded or is_empty):
         step.read_input(ProjectStoreInput(name, lambda _: (content, UNREAD)), partition)
@@ -138,13 +167,17 @@ def _list_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> list[dg.AssetKey]:
     """List the inputs that the step may send somewhere, whether or not the policy calls the step itself an export."""
-    outputs = step.response.outputs
-    if outputs and all(output.has_allowlist and not output.columns for output in outputs):
+    if _is_closed_upload(step):
         return list(keys)
     ids = step.response.export_inputs
     names = {*ids, *(AssetName.from_id(asset).path for asset in ids)}
     exports = [key for key in keys if get_step_asset_id(context, key) in names]
     return exports if exports and not _stores_tables(context) else []
+
+
+def _is_closed_upload(step: StepLifecycle) -> bool:
+    outputs = step.response.outputs
+    return bool(outputs) and all(output.has_allowlist and not output.columns for output in outputs)
 
 
 def _stores_tables(context: StepExecutionContext) -> bool:

@@ -40,6 +40,7 @@ from dagster._core.secrets.env_file import get_env_var_dict
 from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
 from dagster._core.storage.mem_io_manager import InMemoryIOManager
 from dagster._core.storage.upath_io_manager import UPathIOManager
+from dagster_shared.check import CheckError
 
 from comity.dagster_bridge.introspection.version_check import (
     CAPTURE_STEP_EXCEPTION,
@@ -58,6 +59,7 @@ from comity.protocol.errors import ConfigError
 
 __all__ = [
     "AssetGraph",
+    "CheckError",
     "DagsterInvariantViolationError",
     "DecoratedOpFunction",
     "NoValueSentinel",

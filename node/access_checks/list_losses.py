@@ -231,7 +231,7 @@ def find_list_loss(
         earlier.entries,
         lost,
         bool(fingerprint),
-        f"{message} If the list is incomplete, correct it and materialize it again.",
+        f"{message} If the list is incomplete, correct it, and materialize or adopt it again.",
         _format_confirm_command(core, home, version.asset, change),
     )
 

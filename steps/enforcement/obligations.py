@@ -55,12 +55,14 @@ class RestrictedTable:
         withheld: the counts of removed rows. Each row is counted once, under the first obligation that removes it.
         value: the restricted table converted back to the input's Python type, if the caller requested that. If nothing
             had to change, this is the input object itself.
+        columns_emptied: the withheld columns that are written as nulls to match an IO manager's existing table.
     """
 
     table: Table
     columns_withheld: tuple[str, ...]
     withheld: tuple[WithheldData, ...]
     value: Any = None
+    columns_emptied: tuple[str, ...] = ()
 
     @property
     def rows_withheld(self) -> int:

@@ -53,7 +53,7 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
 
     No message contains a data value.
     """
-    undeclared, withheld = set[str](), set[str]()
+    undeclared, withheld, emptied = set[str](), set[str](), set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
     rows, subject, cli_name = 0, "", quote_asset_for_shell(name)
     changes: dict[str, None] = {}
@@ -64,6 +64,7 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
             subject = escape_column_for_rule(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
+            emptied.update(version.restricted.columns_emptied)
             removed = version.restricted.columns_withheld
             unlisted |= dict.fromkeys(find_undecided_columns(removed, permitted), permitted.export)
             (undeclared if permitted.all_columns else withheld).update(set(removed) - unlisted.keys())
@@ -97,6 +98,12 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
         message = (
             f"{name} was written without the following columns, which its permit does not allow:"
             f" {format_column_names(sorted(withheld))}. To see the rule, run `comity why {cli_name}`."
+        )
+        yield logging.INFO, message
+    if emptied:
+        message = (
+            f"To match its existing table, {name} still has these withheld columns, with nulls in the new rows:"
+            f" {format_column_names(sorted(emptied))}. To remove them, drop them from the stored table."
         )
         yield logging.INFO, message
     if rows:

@@ -122,6 +122,9 @@ def restrict_for_store(
     sources = _match_existing_columns(
         value, existing_table, part.columns_withheld, has_rows=bool(summary.rows) or is_duckdb_relation(value)
     )
+    if sources and summary.restricted is not None:
+        emptied = tuple(name for name, source in sources.items() if source is None)
+        summary = replace(summary, restricted=replace(summary.restricted, columns_emptied=emptied))
     return value, replace(summary, had_data=True, column_sources=sources)
 
 

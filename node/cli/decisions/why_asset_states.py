@@ -322,6 +322,11 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
         for request in requests
         if request not in source_requests and is_newer_request(request["intent"])
     ]
+    if source_requests:
+        # An adoption that skipped the asset has left the current version in place.
+        later = [
+            row for row in later if not (row.get("adoption") and row["intent"]["standing"] == "permitted")
+        ]
     # A partner's request for an asset that it may not write says nothing about the asset's state.
     writer_requests = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
     later = sorted(writer_requests or ([] if source_requests else later), key=_get_recency_key)

@@ -150,3 +150,32 @@ def test_export_uses_a_list_that_was_rolled_back(tmp_path, store):
         project.node.comity("invalidate", "optouts")
         assert project.run("export").success
         assert list(project.load("export")["id"]) == [3]
+
+
+class ParquetIOManager(dg.IOManager):
+    def __init__(self, path):
+        self.path = path
+
+    def handle_output(self, context, obj):
+        obj.to_parquet(self.path)
+
+    def load_input(self, context):
+        return pd.read_parquet(self.path)
+
+
+@pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+def test_upload_is_refused_if_a_custom_io_manager_can_no_longer_load_its_export(tmp_path):
+    path = tmp_path / "export.parquet"
+
+    def export() -> pd.DataFrame:
+        return pd.DataFrame({"city": ["a"]})
+
+    with open_project(tmp_path) as project:
+        project.extra.append(lambda: dg.asset(io_manager_def=ParquetIOManager(path))(export))
+        project.add("upload", None, "nowhere", deps=["export"])
+        entries = {"export": 'outgoing\nkeep = ["city"]', "upload": "outgoing"}
+        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        assert project.run().success
+        path.write_text("email\nann@mail.example\n")
+        _, metadata = get_step_failure(project.run("upload"), "upload")
+        assert metadata["comity/causes"][0]["code"] == "input_not_bound"
