@@ -186,7 +186,7 @@ class Oracle:
             check_claim(all(PSEUDONYM.fullmatch(str(row["pid"])) for row in new), "pseudonyms")
         if "without_listed" in codes:
             check_claim(
-                not self.list_withdrawn_notes(Rules(listed=True)) & {row["note"] for row in new}, "a list"
+                not self.list_withdrawn_notes(Rules(listed=True)) & {row.get("note") for row in new}, "a list"
             )
         if file:
             digest = hashlib.sha256(file.read_bytes()).digest()

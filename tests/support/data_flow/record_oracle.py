@@ -118,7 +118,7 @@ class RecordOracle:
             self.expect(not unlisted, "a column is exported without being allowlisted", place, unlisted)
         else:
             unprotected = {} if has_known_copies else {"contact": None}
-            rows = [row | {"note": row["note"].split()[0]} | unprotected for row in rows]
+            rows = [row | {"note": (row.get("note") or "").partition(" ")[0]} | unprotected for row in rows]
         self.oracle.check_no_leaks(rows, rules, place)
 
     def check_upload(self, table, record, rows, sent, reader):

@@ -108,7 +108,9 @@ class TableOperations(Operations):
 
     def edit(self, name, change):
         """Change a table by hand. A table that doesn't exist is first created from the rows of all people."""
-        rows = self.files.read(name) or [build_person_row(number) | {"batch": 0} for number in PEOPLE]
+        # Edits identify people by their notes, which Comity withholds if a query derives them from email addresses.
+        rows = [row for row in self.files.read(name) if row.get("note")]
+        rows = rows or [build_person_row(number) | {"batch": 0} for number in PEOPLE]
         self.files.write(name, EDITS[change](rows))
         self.records.touched.add(self.files.get_asset(name))
         self.done["edit"] += 1
