@@ -252,7 +252,9 @@ class _Adoption:
                     else "Materialize the asset again."
                 )
                 violation = self._find_violation(selected, output)
-                selected.problem = f"{violation or exc.problem} {fix}"
+                # If no rows could prove the permit, correcting the violation wouldn't help.
+                problem = violation if violation and exc.cause.code != NOT_ENFORCEABLE else exc.problem
+                selected.problem = f"{problem} {fix}"
         if content is None:
             raise _NotAdoptableError(selected.problem)
         if content.bound_by == "nothing" and selected.record.digest:
