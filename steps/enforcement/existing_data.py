@@ -73,6 +73,7 @@ def list_values_outside_rows(value: Any, table: InspectedTable, permitted: Permi
     For example, a categorical ID column still lists the people whose rows somebody has deleted by hand.
     """
     from comity.steps.tables.arrow import pa, pd
+    from comity.steps.tables.pandas_types import list_free_form_metadata
 
     if table.spark_frame is not None or not (is_withholding_data(permitted) or needs_pii_scan(permitted)):
         return []
@@ -90,6 +91,8 @@ def list_values_outside_rows(value: Any, table: InspectedTable, permitted: Permi
             {field.name for schema in schemas for field in schema if pa.types.is_dictionary(field.type)}
         )
     found = ["the data frame's `attrs`"] if has_attrs else []
+    if isinstance(value, pa.Table) and needs_pii_scan(permitted) and list_free_form_metadata(value.schema):
+        found.append("the Arrow schema's metadata")
     if names and (permitted.obligations or needs_pii_scan(permitted)):
         columns = (column for part in table.read_columns(names) for column in part.columns)
         if any(pa.types.is_dictionary(column.type) and _has_unused_categories(column) for column in columns):

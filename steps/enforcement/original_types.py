@@ -16,7 +16,12 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.enforcement.column_names import find_replaced_columns, fold_case
 from comity.steps.enforcement.frame_labels import require_permitted_labels
-from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX, NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.enforcement.obligations import (
+    ERROR_COLUMNS_MAX,
+    NOT_ENFORCEABLE,
+    is_withholding_data,
+    needs_pii_scan,
+)
 from comity.steps.tables.arrow import (
     Table,
     is_batch_reader,
@@ -30,7 +35,7 @@ from comity.steps.tables.data_frames import POLARS, RELATION, convert_to_kind, g
 from comity.steps.tables.duckdb_types import is_duckdb_relation, quote_identifier
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, restore_frame
-from comity.steps.tables.pandas_types import convert_to_pandas
+from comity.steps.tables.pandas_types import convert_to_pandas, list_free_form_metadata
 from comity.steps.tables.table_inspection import is_columnar_dict
 
 _ROW_NUMBER_COLUMN: Final = "comity_row_number"
@@ -153,6 +158,9 @@ def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted
             if field.type != table.schema.field(field.name).type and "dictionary" not in str(field.type):
                 column = table.column(field.name).cast(field.type)
                 table = table.set_column(table.column_names.index(field.name), field, column)
+        if needs_pii_scan(permitted) and (unscanned := list_free_form_metadata(table.schema)):
+            metadata = {key: text for key, text in table.schema.metadata.items() if key not in unscanned}
+            table = table.replace_schema_metadata(metadata or None)
         return table.to_reader() if is_batch_reader(value) else table
     restricted: Any = convert_to_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")

@@ -229,6 +229,11 @@ def _build_pandas_metadata(metadata: Mapping[str, Any], columns: list[dict[str, 
     return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **metadata, "columns": columns})}
 
 
+def list_free_form_metadata(schema: Any) -> list[bytes]:
+    """Return the keys of the Arrow schema metadata that neither pandas nor Comity uses to describe types."""
+    return [key for key in get_schema_metadata(schema) if key != b"pandas" and not key.startswith(b"comity")]
+
+
 def strip_sensitive_metadata(table: Any) -> Any:
     """Remove the metadata that could contain withheld values from an Arrow table.
 

@@ -4,6 +4,7 @@ import shutil
 
 import dagster as dg
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import comity
@@ -166,6 +167,15 @@ def test_values_outside_of_rows_are_unchecked_and_prevent_adoption(project):
     assert with_secret >= {"pickle_unused", "pickle_attrs", "parquet_unused", "parquet_attrs"}
     assert {name for name, entry in project.inspect().items() if entry["unchecked"]} == with_secret
     assert {name for name, result in project.adopt().items() if result != "adopted"} == with_secret
+
+
+def test_arrow_metadata_is_neither_adopted_nor_written_in_a_closed_export(project):
+    project.set_policy({"export": KEEP})
+    project.add("export", pa.table({"id": [1], "ward": ["A"]}, metadata={"source": SECRET}))
+    project.write_outside()
+    assert project.adopt()["export"] != "adopted"
+    assert project.run().success
+    assert SECRET.encode() not in project.get_path("export").read_bytes()
 
 
 def test_class_that_is_added_upstream_applies_to_existing_exports(project):
