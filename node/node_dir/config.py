@@ -149,6 +149,11 @@ def _validate_printable_text(text: str) -> str:
     return text
 
 
+def _parse_target_names(value: Any) -> tuple[str, ...]:
+    # `NAMES_MAX` doesn't apply, because a project may have one target for each of its tenants.
+    return tuple(map(_validate_printable_text, msgspec.convert(value, tuple[str, ...])))
+
+
 def _parse_verifier_key(value: Any) -> str:
     # Imported lazily, because the cryptography package is slow to import and most commands don't need it.
     from comity.attestation.logs.notes import parse_verifier
@@ -368,6 +373,13 @@ class Config:
         "If false, the step only logs a warning.",
         _ExampleValue(value=True),
     ] = False
+    production_targets: Annotated[
+        tuple[str, ...],
+        TomlFormat("a list of dbt target names", _parse_target_names),
+        "The dbt targets that write production tables. Builds with any other target must be previews.",
+        "If not set, every target is accepted.",
+        _ExampleValue(("prod",)),
+    ] = ()
     wait_default_s: Annotated[
         _WaitSeconds,
         "This setting has no effect, because each step sets its own timeout.",
