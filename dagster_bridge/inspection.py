@@ -115,7 +115,7 @@ def inspect(values: Mapping[str, Any], say: Callable[[str], None]) -> Inspection
     """
     with open_stored_project(values) as project:
         inspection, left_out = _Inspection(project), list[SkippedAsset]()
-        for batch in project.iter_batches(project.select_assets(left_out), say, avoids_charges=True):
+        for batch in project.iter_batches(project.select_assets(left_out), say, is_inspection=True):
             inspection.inspect_batch(batch)
         return inspection.build_report(left_out)
 
@@ -160,7 +160,11 @@ def _has_nothing_to_compare(selected: SelectedPartition, permitted: PermittedOut
 
 def _is_proven(selected: SelectedPartition) -> bool:
     """Check whether the data is exactly what a governed step wrote, and checked, under the current policy."""
-    return selected.record.is_checked and selected.stored.matches(selected.record)
+    return (
+        selected.record.is_checked
+        and not selected.stored.has_other_table
+        and selected.stored.matches(selected.record)
+    )
 
 
 def _compare_and_check(
@@ -209,6 +213,8 @@ def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus,
     stored, record = selected.stored, selected.record
     if not record.actuation:
         return "changed", "The stored data has no record."
+    if difference := stored.explain_other_table():
+        return "changed", difference
     if stored.matches(record):
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:

@@ -232,6 +232,8 @@ TABLES: Final = {
     "returned": TableRetentionRule(),
     "inspections": TableRetentionRule(),
     "version_facts": TableRetentionRule(),
+    "relations": TableRetentionRule(),
+    "version_relations": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),

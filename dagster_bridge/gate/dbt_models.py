@@ -10,24 +10,39 @@ import secrets
 import shutil
 import sys
 import weakref
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Any, Final
+from typing import Final
 
 import dagster as dg
 
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, cache_output_asset_keys
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
-from comity.node.client import CodedReason, OmittedOutput, PermittedOutput, SourceManifest, StepResponse
+from comity.node.client import (
+    CodedReason,
+    NodeError,
+    OmittedOutput,
+    PermittedOutput,
+    SourceManifest,
+    StepResponse,
+)
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.bodies.engine_media_types import has_scan_parameters
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
+from comity.node.client.stored_data_client import fetch_relations
+from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
+from comity.steps.lifecycle.errors import StepRefused, translate_node_error
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 
 SKIPPED_LOGGED_MAX: Final = 50
 """The maximum number of skipped models to list in the run's log, each with its reason. `comity why` lists them all."""
@@ -78,14 +93,36 @@ class DbtModels:
             sources=replace(code, assets=model_sources),
         )
 
+    def load_relations(self, step: StepLifecycle, definitions: dg.Definitions | None) -> None:
+        """Add to the plan what the node remembers about the relations that the step may write and read."""
+        defined = {asset.name: asset.id for asset in find_dbt_assets(definitions).values()}
+        read = (spec for spec in step.request.inputs if spec.asset in defined and spec.asset not in self.ids)
+        request = RelationsRequest(
+            list(self.ids), [PartitionName(spec.asset, spec.partition) for spec in read]
+        )
+        known, inputs = fetch_step_relations(step, request), defaultdict[str, list[InputRelation]](list)
+        for recorded in known.inputs:
+            inputs[defined[recorded.asset]].append(recorded)
+        self._plan = replace(
+            self._plan,
+            relations=replace(known, inputs=[]),
+            inputs=inputs,
+            defined_assets=list(defined),
+            is_preview=bool(step.response.apart),
+        )
+
     def require_full_refresh(self, names: Iterable[str]) -> None:
         """Make dbt refuse to keep the existing rows of these models, whose records were lost in a restore."""
         self._plan = replace(self._plan, with_lost_rows=[self.ids[name] for name in names])
 
     def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
-        """Set an audit-mode plan, in which dbt builds everything unchanged and reports the columns of `exports`."""
+        """Set a plan without permits, in which dbt builds models unchanged and reports the columns of `exports`."""
         models = {self.ids[AssetName.from_id(output.asset).path]: output for output in exports}
         self._plan = replace(self._plan, models=models, in_audit_mode=True)
+
+    def set_guard(self, guard: DbtGuard | None) -> None:
+        """Make dbt run without permits, but refuse to build the models that `guard` identifies as protected."""
+        self._plan = replace(self._plan, in_audit_mode=True, guard=guard)
 
     def build_governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
         """Write the plan to a file, and return a command that runs dbt with that plan enforced.
@@ -101,6 +138,20 @@ class DbtModels:
     def get_build_result(self, name: str) -> ModelResult | None:
         """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
         return self._results.read_latest().get(self.ids[name])
+
+    def warn_about_stored_failures(self, step: StepLifecycle, name: str) -> None:
+        """Warn if the tests of a model that was just recorded can copy its classified columns to other tables."""
+        build_result = self.get_build_result(name) if name in self.ids else None
+        if build_result is None or not build_result.failure_tables:
+            return
+        with suppress(NodeError):
+            known = step.client.find_column_classes(ColumnClassesRequest(name, build_result.columns)).classes
+            if columns := [column for column in build_result.columns if known.get(column)]:
+                step.client.warn(
+                    f"{name} has classified columns ({format_truncated_list(columns)}), and its tests store failing"
+                    f" rows in {format_truncated_list(build_result.failure_tables)}. These copies have no record, and no"
+                    " policy applies to them. Turn off store_failures, or restrict access to their schema."
+                )
 
     def get_refusals(self) -> dict[str, CodedReason]:
         """Return the cause for each dbt model that was refused because of its permit, keyed by asset name."""
@@ -127,26 +178,16 @@ def find_dbt_models(
     return DbtModels({get_step_asset_id(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def get_model_content(build_result: ModelResult, partition: str) -> MeasuredVersion:
-    """Return the digest, row count, and columns to record for a partition of a built dbt model.
-
-    A model's table contains all of its partitions, so an individual partition gets no digest or row count.
-    """
-    if partition:
-        media_type = build_result.media_type if has_scan_parameters(build_result.media_type) else ""
-        return replace(
-            UNBOUND, media_type=media_type, columns=tuple(build_result.columns), dataset=build_result.dataset
+def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> RelationsResponse:
+    """Look up relations in a step's environment, raising `StepError` if the request fails."""
+    try:
+        return fetch_relations(
+            step.client, replace(request, intent=step.response.intent, realm=step.response.apart)
         )
-    bound_by: Any = build_result.bound_by
-    return MeasuredVersion(
-        build_result.digest,
-        build_result.size,
-        build_result.media_type,
-        build_result.rows,
-        tuple(build_result.columns),
-        bound_by,
-        build_result.dataset,
-    )
+    except NodeError as exc:
+        raise translate_node_error(
+            StepRefused, "Cannot look up the tables of the step's dbt models", exc
+        ) from exc
 
 
 def log_model_warnings(log: dg.DagsterLogManager, name: str, build_result: ModelResult) -> None:

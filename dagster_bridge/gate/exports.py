@@ -5,19 +5,15 @@ This covers exports whose function returns no table, dbt models, and steps in au
 
 from __future__ import annotations
 
-import shutil
-import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
-from pathlib import Path
 from types import NoneType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.dbt_models import DbtModels
 from comity.dagster_bridge.gate.engine_outputs import is_engine_output
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
@@ -44,6 +40,9 @@ from comity.steps.lifecycle.exports import (
     send_audit_column_report,
 )
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non_table_return
+
+if TYPE_CHECKING:
+    from comity.dagster_bridge.gate.dbt_models import DbtModels
 
 
 def check_non_tabular_export(
@@ -155,12 +154,10 @@ class AuditModeStep:
             partial(send_audit_column_report, self.client, self.request),
         )
 
-    def build_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
-        """Return the command that runs dbt in audit mode, wrapped so that it reports the columns of exports.
+    def plan_dbt_reports(self, context: StepExecutionContext) -> DbtModels | None:
+        """Return a plan under which dbt reports the columns of the step's exports, or `None` if it builds none."""
+        from comity.dagster_bridge.gate.dbt_models import DbtModels
 
-        The wrapper runs the dbt from this Python environment. If the original command refers to a different dbt
-        installation, it is therefore returned unchanged.
-        """
         keys = context.assets_def.keys if context.assets_def is not None else ()
         exports = {
             key: output
@@ -170,10 +167,8 @@ class AuditModeStep:
         ids = {
             get_step_asset_id(context, key): get_asset_metadata(context, key).get(DBT_ID) for key in exports
         }
-        if not command[1:] or not exports or None in ids.values():
-            return command
-        if Path(shutil.which(command[0]) or "").parent != Path(sys.executable).parent:
-            return command
+        if not exports or None in ids.values():
+            return None
         self._dbt = DbtModels({name: str(model) for name, model in ids.items()})
         self._dbt.set_audit_plan(exports.values())
-        return self._dbt.build_governed_command(command, None)
+        return self._dbt

@@ -26,7 +26,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import dagster as dg
 
@@ -97,7 +97,11 @@ from comity.steps.lifecycle.permit_requests import (
     request_decision,
     validate_wait_max,
 )
-from comity.steps.node_access.governed_assets import may_be_governed, read_governed_assets
+from comity.steps.node_access.governed_assets import (
+    fetch_governed_assets,
+    may_be_governed,
+    read_governed_assets,
+)
 from comity.steps.node_access.launch_tickets import (
     Requester,
     TicketFacts,
@@ -108,6 +112,9 @@ from comity.steps.node_access.node_location import NO_NODE_MESSAGE, NodeLocation
 from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, PREVIEW_VARIABLE
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.stored_content import DataLocation
+
+if TYPE_CHECKING:
+    from comity.dagster_bridge.gate.dbt_models import DbtModels
 
 STEPS_MAX: Final = 1_024
 """The maximum number of steps whose decisions one process caches. An in-process run has a few hundred steps."""
@@ -155,6 +162,8 @@ class GateOptions:
     weak_signs: ExportHints = field(default_factory=ExportHints, compare=False)
     preview: str = ""
     """The preview, such as `preview/pr-12`, or an empty string for production."""
+    definitions: dg.Definitions | None = field(default=None, compare=False, repr=False)
+    """The whole project, including the dbt models and resources that a step's own job lacks."""
 
 
 class _StepAttempt(NamedTuple):
@@ -172,6 +181,8 @@ class _CachedDecision:
     audit_step: AuditModeStep | None = None
     declared_inputs: frozenset[str] = frozenset()
     step: GovernedStep | None = None
+    dbt: DbtModels | None = None
+    """The plan for the step's dbt commands, if they have no permit."""
 
 
 class Gate:
@@ -264,13 +275,31 @@ class Gate:
     def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Return the command to run in place of a step's dbt command, so that the step's permit is enforced."""
         step = self.get_governed_step(context)
-        if audit_step := self._get_cached_decision(context).audit_step:
-            return audit_step.build_dbt_command(context, command)
         if step is None or not step.has_permit or step.dbt is None:
-            return command
+            return command if is_in_test_mode(context) else self._guard_dbt_command(context, command)
         return step.dbt.build_governed_command(
             command, next((output.values for output in step.response.outputs), None)
         )
+
+    def _guard_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+        """Wrap a dbt command that has no permit, to refuse protected models and to report exports in audit mode."""
+        from comity.dagster_bridge.gate.dbt_guard import BUILD_COMMANDS, build_dbt_guard
+        from comity.dagster_bridge.gate.dbt_models import DbtModels
+        from comity.dagster_bridge.introspection.dbt_executable import is_in_this_environment
+
+        if BUILD_COMMANDS.isdisjoint(command[1:]):
+            return command
+        governed = read_governed_assets(self.options.home) or fetch_governed_assets(self.get_client())
+        guard = build_dbt_guard(context, command, self.options.definitions, governed, self.get_client)
+        cached = self._get_cached_decision(context)
+        with cached.lock:
+            if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
+                cached.dbt = cached.audit_step.plan_dbt_reports(context)
+            if guard is None and not (cached.dbt and cached.dbt.ids):
+                return command
+            cached.dbt = cached.dbt or DbtModels({})
+            cached.dbt.set_guard(guard)
+            return cached.dbt.build_governed_command(command, None)
 
     def get_audit_mode_step(self, context: StepExecutionContext) -> AuditModeStep | None:
         """Return the step if it runs in audit mode, and otherwise `None`."""
@@ -535,6 +564,7 @@ class Gate:
                 unbound=options.unbound,
                 may_govern=partial(may_be_governed, options.home, ()),
                 tables=self.get_engine_tables(context),
+                definitions=options.definitions,
             )
         if response.outcome == "refuse":
             # The step's retry policy sees the failure, but the run's retry policy reads the tags.

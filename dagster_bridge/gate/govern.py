@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -143,6 +144,7 @@ def govern(  # noqa: PLR0913  # every option is keyword-only and has a default
         uncheckable=frozenset(iter_uncheckable_assets(definitions, data or {})),
         sources=build_source_loaders(definitions, entry) if entry is not None else {},
         weak_signs=collect_export_hints(definitions),
+        definitions=definitions,
     )
     return _install_gate(definitions, Gate(options))
 
@@ -269,6 +271,7 @@ def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
         elif earlier_gate is not gate:
             # The most recent call sees all resources.
             earlier_gate.options.sources.update(gate.options.sources)
+            earlier_gate.options = replace(earlier_gate.options, definitions=definitions)
     tag_ops_with_preview(definitions, gate.options.preview)
     write_gate_facts(definitions, _build_launcher_facts(definitions, gate))
 

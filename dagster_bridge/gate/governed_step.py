@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.gate.check_reports import CheckReporter
-from comity.dagster_bridge.gate.dbt_models import DbtModels, find_dbt_models, log_skipped_models
 from comity.dagster_bridge.gate.enforceability import require_enforceable
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
@@ -37,6 +36,7 @@ from comity.dagster_bridge.gate.subject_columns import require_indexable_subject
 from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
 from comity.dagster_bridge.introspection.partitionings import to_partitioning
 from comity.dagster_bridge.introspection.project_io_managers import (
@@ -82,6 +82,7 @@ from comity.steps.project_stores.stored_content import (
 from comity.steps.storage.interfaces import AssetPartition
 
 if TYPE_CHECKING:
+    from comity.dagster_bridge.gate.dbt_models import DbtModels
     from comity.steps.lakes.writing import LakeOutput
 
 CONTENT: Final = "comity/content"
@@ -121,6 +122,7 @@ class GovernedStep(StepLifecycle):
     """A function that returns whether a policy may cover any of the given assets."""
     tables: EngineTables
     """The declared data locations, including database and Spark tables."""
+    definitions: dg.Definitions | None = None
     unverified_inputs: frozenset[str] = frozenset()
     """The governed inputs whose data was not compared with their records."""
     metadata_withheld: int = 0
@@ -455,7 +457,10 @@ class GovernedStep(StepLifecycle):
         """
         op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
-        self.dbt = find_dbt_models(context, keys, self.tables)
+        if self._builds_dbt_models(context):
+            from comity.dagster_bridge.gate.dbt_models import find_dbt_models
+
+            self.dbt = find_dbt_models(context, keys, self.tables)
         engine_keys = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
         outside_engines = [(name, key) for name, key in op_outputs if key not in engine_keys]
         # An asset that declares a data subject column is refused if Comity won't see its rows.
@@ -465,6 +470,7 @@ class GovernedStep(StepLifecycle):
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
+            self.dbt.load_relations(self, self.definitions)
             self._describe_view_outputs(context, keys)
             if self.unbound.reads != "allow" and (lost := self._find_lost_writes(context)):
                 self.dbt.require_full_refresh(
@@ -505,6 +511,9 @@ class GovernedStep(StepLifecycle):
             key: prepare_lake_outputs(self, context, name, self.get_output_permit(context, key))
             for name, key in in_stores
         }
+
+    def _builds_dbt_models(self, context: StepExecutionContext) -> bool:
+        return any(DBT_ID in get_asset_metadata(context, key) for _, key in self.get_op_outputs(context))
 
     def _describe_view_outputs(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
         graph = context.job_def.asset_layer.asset_graph
@@ -682,6 +691,8 @@ class GovernedStep(StepLifecycle):
 
         Raises `WriteRefused` if the outputs must be isolated from production (see `require_in_place_write_allowed`).
         """
+        from comity.dagster_bridge.gate.dbt_models import log_skipped_models
+
         permitted: list[PermittedOutput] = []
         skipped: list[str] = []
         for key in keys:
@@ -734,6 +745,9 @@ class GovernedStep(StepLifecycle):
             from comity.dagster_bridge.gate.hashed_deps import verify_exports_and_lists
 
             verify_exports_and_lists(self, context, undeclared)
+        self._verify_dbt_inputs(
+            context, [key for name, key in keys.items() if self.should_verify_input(name)]
+        )
         self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":
             names = sorted(self.unverified_inputs)
@@ -743,6 +757,19 @@ class GovernedStep(StepLifecycle):
                 [CodedReason("input_not_bound", {"asset": name}) for name in names],
                 self.response,
             )
+
+    def _verify_dbt_inputs(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
+        """Inspect the dbt models that a Python step reads. A dbt step checks its inputs inside the dbt process."""
+        is_waived = self.unbound.reads == "allow" and all(
+            output.export is None for output in self.response.outputs
+        )
+        if is_waived or self.response.apart or not self.has_permit or self._builds_dbt_models(context):
+            return
+        models = [key for key in keys if DBT_ID in get_asset_metadata(context, key)]
+        if models and self.definitions is not None:
+            from comity.dagster_bridge.gate.dbt_inputs import verify_dbt_inputs
+
+            verify_dbt_inputs(self, context, self.definitions, models)
 
     def _collect_input_facts(self, context: StepExecutionContext) -> None:
         """Collect what Dagster knows about each governed input, for the evidence that the node checks at the start."""

@@ -56,8 +56,8 @@ def verify_exports_and_lists(
     Raises:
         `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
     """
-    to_hash = {*_list_uploaded_inputs(step, context, keys), *_list_filter_lists(step, context, keys)}
-    # dbt hashes a model in its warehouse, so the value that an IO manager loads can't be compared.
+    to_hash = {*list_uploaded_inputs(step, context, keys), *_list_filter_lists(step, context, keys)}
+    # `dbt_inputs.py` inspects dbt models through dbt's own connection.
     to_hash = {key for key in to_hash if DBT_ID not in get_asset_metadata(context, key)}
     if step.response.apart or not to_hash:
         return
@@ -68,6 +68,12 @@ def verify_exports_and_lists(
         partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
         with AssetLoader(full_graph, context.instance, partial(_verify_partition, step, name)) as loader:
             is_hashed = _verify_partitions(loader, context, key, partitions)
+        if not is_hashed and _is_closed_upload(step) and full_graph.get(key).is_external:
+            context.log.warning(
+                "Comity: This upload sends %s unverified, because another project writes it. To have it verified,"
+                " specify its location in `comity/data` metadata, or move this step to that project.",
+                key.to_user_string(),
+            )
         if not is_hashed:
             for partition in partitions:
                 step.reads.pop(AssetPartitionKey(name, partition), None)
@@ -163,7 +169,7 @@ def _list_filter_lists(
     return [key for key in keys if get_step_asset_id(context, key) in names]
 
 
-def _list_uploaded_inputs(
+def list_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> list[dg.AssetKey]:
     """List the inputs that the step may send somewhere, whether or not the policy calls the step itself an export."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.stored_table import measure_stored_partition, restrict_value_for_store
 from comity.dagster_bridge.gate.subject_columns import collect_output_subjects
@@ -21,7 +20,6 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
 from comity.protocol.serialization.name_escaping import add_indefinite_article
-from comity.steps.dbt.plan import ModelResult
 from comity.steps.engines.restricting import build_withheld_report
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import SavedOutput
@@ -29,6 +27,9 @@ from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSumm
 from comity.steps.project_stores.stored_content import measure_declared_location
 from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
+
+if TYPE_CHECKING:
+    from comity.steps.dbt.plan import ModelResult
 
 
 def list_asset_partitions(context: StepExecutionContext, key: dg.AssetKey) -> list[AssetPartition]:
@@ -45,7 +46,7 @@ class DbtModelOutput(InPlaceOutputWriter):
         )
         return {
             slot.partition: mark_older_rows(
-                get_model_content(build_result, slot.partition), has_older_rows=build_result.keeps_rows
+                build_result.get_content(slot.partition), has_older_rows=build_result.keeps_rows
             )
             for slot in self.slots
         }

@@ -21,7 +21,6 @@ import dagster as dg
 
 from comity.dagster_bridge.gate import engine_outputs
 from comity.dagster_bridge.gate.copy_detection import replace_output_value
-from comity.dagster_bridge.gate.dbt_models import log_model_warnings
 from comity.dagster_bridge.gate.enforceability import build_post_execution_refusal
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.exports import report_model_columns
@@ -412,6 +411,8 @@ class ProjectStores:
             }
         else:
             stored_output.record()
+            if step.dbt is not None:
+                step.dbt.warn_about_stored_failures(step, name)
             metadata = _report_versions(step, context, stored_output.versions)
         add_partition_metadata(step_context, key, metadata)
 
@@ -428,6 +429,8 @@ def _prepare_directly_written_output(
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
     if build_result is not None:
+        from comity.dagster_bridge.gate.dbt_models import log_model_warnings
+
         log_model_warnings(context.log, name, build_result)
         report_model_columns(step, name)
         stored_output = DbtModelOutput(step, list_asset_partitions(context, key), build_result)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +29,16 @@ def warn_if_dbt_2(log: dg.DagsterLogManager, executable: str) -> None:
             " path of dbt 1.",
             executable,
         )
+
+
+def is_in_this_environment(executable: str) -> bool:
+    """Check whether an executable runs the dbt that is installed in this Python environment."""
+    path, folder = Path(shutil.which(executable) or executable), Path(sys.executable).parent
+    with suppress(OSError), path.open("rb") as file:
+        return path.parent == folder or file.read(_LAUNCHER_BYTES_MAX).startswith(
+            b"#!" + bytes(folder / "python")
+        )
+    return False
 
 
 def is_dbt_2(executable: str) -> bool:

@@ -613,12 +613,22 @@ def install_dbt_hook() -> None:
     setattr(resource, DBT_VERSION, property(get_dbt_version))
 
 
+def _find_step_of_thread() -> StepExecutionContext | None:
+    """Return the only step that this process is running, for a thread that the step started and that has no context."""
+    stacks = sys._current_frames().values()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    frames = (frame for stack in stacks for frame, _ in traceback.walk_stack(stack))
+    steps = {
+        frame.f_locals.get("step_context") for frame in frames if frame.f_globals is vars(execute_step)
+    } - {None}
+    return steps.pop() if len(steps) == 1 else None
+
+
 def _rewrite_dbt_command(command: Sequence[str]) -> Sequence[str]:
     """Return the command that the current step should run in place of a dbt command.
 
     The command is unchanged if the step has no gate, which means that its op was not passed to `govern`.
     """
-    context = get_current_step()
+    context = get_current_step() or _find_step_of_thread()
     gate = get_op_gate(context.op_def) if context is not None else None
     return command if context is None or gate is None else gate.rewrite_dbt_command(context, command)
 

@@ -32,7 +32,7 @@ def bind_connection_resource(
         # The resource's `EnvVar` fields haven't been resolved yet.
         return replace(table, connection=source.process_config_and_initialize_cm)
     return (
-        replace(table, connection=partial(_open_resource, scope, source, instance))
+        replace(table, connection=partial(open_resource, scope, source, instance))
         if isinstance(source, str)
         else table
     )
@@ -51,7 +51,7 @@ def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
 
 
 @contextlib.contextmanager
-def _open_resource(scope: Any, path: str, instance: dg.DagsterInstance | None) -> Generator[object]:
+def open_resource(scope: Any, path: str, instance: dg.DagsterInstance | None) -> Generator[object]:
     """Open a Dagster resource by its key, or get one of its attributes by a dotted path such as `warehouse.open`.
 
     If the run has already instantiated the resource, that instance is used.

@@ -40,9 +40,11 @@ class StoredPartition:
 
     Attributes:
         content: The data's digest, computed as for its record where possible.
+        unreadable_reason: Why Comity can't open the data, if it knows the data's location.
     """
 
     content: MeasuredVersion = UNBOUND
+    unreadable_reason: str = ""
 
     @property
     def is_readable(self) -> bool:
@@ -52,6 +54,15 @@ class StoredPartition:
     def columns(self) -> Sequence[str]:
         """The table's columns. Empty if the data isn't a table, or if its columns are unknown."""
         return ()
+
+    @property
+    def has_other_table(self) -> bool:
+        """Whether the project reads the asset from another table than the one that its record describes."""
+        return False
+
+    def explain_other_table(self) -> str:
+        """Explain why no record describes that other table, or return an empty string if an earlier one does."""
+        return ""
 
     def matches(self, record: LatestRecord) -> bool:
         digests = ((self.content.digest, self.content.size), self.content.unfiltered)
@@ -111,7 +122,8 @@ class StoredPartition:
         if is_withholding_data(permitted) or needs_pii_scan(permitted):
             raise build_unwritable_error(
                 NOT_ENFORCEABLE,
-                "Comity cannot read the data as a table, so it cannot check it against the policy.",
+                f"Comity cannot read the data as a table, so it cannot check it against the policy."
+                f" {self.unreadable_reason}".rstrip(),
             )
         columns = require_within_permit(
             TableToCheck(self.columns, fold_name=fold_case, what="The table"), permitted

@@ -27,6 +27,7 @@ from comity.dagster_bridge.io_managers.governed_io_manager import PREVIEW
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.selection import iter_asset_selections
+from comity.dagster_bridge.stored_data.dbt_partitions import StoredDbtModels
 from comity.dagster_bridge.stored_data.engine_partitions import EnginePartition
 from comity.dagster_bridge.stored_data.loaded_partitions import (
     LakePartition,
@@ -59,7 +60,7 @@ from comity.steps.tables.formats import UnwritableError
 
 PARTITIONS_PER_BATCH: Final = 200
 """The number of partitions that are read between two progress messages, and evaluated in one request."""
-REASON_CHARS_MAX: Final = 300
+REASON_CHARS_MAX: Final = 700
 """The maximum length of a reason that comes from an error."""
 PARTNER_REASON: Final = "it belongs to a partner, who provides its lineage"
 _MISSING_TABLE_ERRORS: Final = frozenset({"CatalogException", "NoSuchTableError", "TableNotFoundError"})
@@ -195,6 +196,7 @@ class StoredProject:
         self._run_id = uuid.uuid4()
         self.instance = stack.enter_context(open_project_instance())
         self._loader = stack.enter_context(AssetLoader(self.graph, self.instance, open_managed_partition))
+        self._dbt = StoredDbtModels(definitions, stack)
 
     @cached_property
     def code(self) -> CodeMeasurement:
@@ -224,17 +226,20 @@ class StoredProject:
         return assets
 
     def iter_batches(
-        self, assets: Sequence[SelectedAsset], say: Callable[[str], None], *, avoids_charges: bool = False
+        self, assets: Sequence[SelectedAsset], say: Callable[[str], None], *, is_inspection: bool = False
     ) -> Iterator[list[SelectedPartition]]:
         """Yield the assets' partitions in batches, with their stored data hashed, and report the progress."""
         partitions = self._list_partitions(assets)
         remaining, done = iter(partitions), 0
         while batch := list(islice(remaining, PARTITIONS_PER_BATCH)):
             say(f"reading {batch[0].asset.display_name} ({done + 1:,} of {len(partitions):,})")
+            self._dbt.load_relations(
+                self.records, [each.name for each in batch if each.asset.key in self._dbt.assets]
+            )
             for selected in batch:
                 if selected.record.excluded in ("", "ungoverned"):
                     with selected.catch_read_errors():
-                        selected.stored = self._open_partition(selected, avoids_charges=avoids_charges)
+                        selected.stored = self._open_partition(selected, is_inspection=is_inspection)
             done += len(batch)
             yield batch
 
@@ -267,17 +272,19 @@ class StoredProject:
             if is_known or record.actuation
         ]
 
-    def _open_partition(self, selected: SelectedPartition, *, avoids_charges: bool) -> StoredPartition:
+    def _open_partition(self, selected: SelectedPartition, *, is_inspection: bool) -> StoredPartition:
         asset, partition = selected.asset, selected.partition
         if isinstance(asset.location, Table):
             table = DeclaredTable(self.definitions, asset.node, asset.location, self.instance)
             asset.table, asset.location = table if table.contains_asset_data() else None, None
         if asset.table is not None:
-            return EnginePartition.open(
-                asset.table, partition, selected.record, avoids_charges=avoids_charges
-            )
+            return EnginePartition.open(asset.table, partition, selected.record, avoids_charges=is_inspection)
         if asset.location is not None:
             return open_declared_partition(asset.location, partition)
+        if asset.key in self._dbt.assets:
+            return self._dbt.open_partition(
+                asset.key, partition, selected.record, is_inspection=is_inspection
+            )
         if not asset.has_output_value:
             return StoredPartition()
         metadata = {PREVIEW: "" if self.records.realm == PRODUCTION else self.records.realm}

@@ -78,6 +78,7 @@ from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
 from comity.node.derived_state.record_gaps import remember_view
+from comity.node.derived_state.relations import remember_build
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.table_reads import find_undeclared_assets
 from comity.node.derived_state.unclassified_assets import check_new_version_classified
@@ -312,6 +313,8 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
         for output, recorded in zip((body, *body.also), (response, *response.also), strict=False):
             if output.view_sources is not None:
                 remember_view(at.core, bytes.fromhex(recorded.actuation), output.view_sources)
+            if output.build is not None:
+                remember_build(at.core, bytes.fromhex(recorded.actuation), output.build)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )

@@ -1,8 +1,9 @@
-"""The API routes with which `comity adopt` and `comity inspect` compare stored data with records."""
+"""The API routes with which steps, `comity adopt`, and `comity inspect` compare stored data with records."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final, TypeVar
 
 from starlette.responses import Response
@@ -13,7 +14,8 @@ from comity.node.api.context import (
     create_role_routes,
     run_generator_incrementally,
 )
-from comity.node.client.problems import RequestRefusedError
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.step_schemas import ReadRequest, RefusalRequest
 from comity.node.client.stored_data_schemas import (
     PARTITIONS_PER_REQUEST_MAX,
@@ -25,10 +27,14 @@ from comity.node.client.stored_data_schemas import (
     PartitionName,
 )
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
+from comity.node.intents.execution.input_evidence import list_input_assets
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 PARTITIONS_PER_CALL: Final = 50
 """The number of partitions to handle before yielding the worker thread, so that votes aren't delayed."""
@@ -39,11 +45,15 @@ R = TypeVar("R")
 routes = create_role_routes("bridge")
 
 
-def _map_incrementally(function: Callable[[T], R], items: Sequence[T]) -> Iterator[list[R] | None]:
+def _require_request_size(items: Sequence[object]) -> None:
     if len(items) > PARTITIONS_PER_REQUEST_MAX:
         raise RequestRefusedError(
             "form_invalid", f"Specify at most {PARTITIONS_PER_REQUEST_MAX:,} partitions.", 422
         )
+
+
+def _map_incrementally(function: Callable[[T], R], items: Sequence[T]) -> Iterator[list[R] | None]:
+    _require_request_size(items)
     results: list[R] = []
     for start in range(0, len(items), PARTITIONS_PER_CALL):
         results += map(function, items[start : start + PARTITIONS_PER_CALL])
@@ -73,6 +83,32 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
     restores = await at.service.call(at.core.restore_state.read_restores)
     return build_json_response(
         LatestRecordsResponse(records, realm, [(restore.backup, restore.at) for restore in restores])
+    )
+
+
+@routes.post("/relations", RelationsResponse)
+async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Response:
+    """Look up where dbt models were built. Every worker sees which relations are protected, and by which rules."""
+    await at.authorize_request(RefusalRequest("", "", [], ""))
+    realm, permitted = body.realm or await at.service.call(get_default_environment, at.core), set[str]()
+    if at.worker is not None and body.intent and body.inputs:
+        await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
+        permitted = await at.service.call(list_input_assets, at.core, intent)
+    index, response = RelationIndex(at.core, realm), RelationsResponse()
+
+    def describe(name: PartitionName) -> InputRelation | None:
+        is_input = not body.realm and resolve_asset_id(at.core, name.asset) in permitted
+        if not (is_input or at.is_in_scope(ReadRequest("", name.asset, "", 0, realm=realm))):
+            return None
+        return index.describe_input(name, with_permits=body.with_permits)
+
+    inputs = await run_generator_incrementally(at.service, _map_incrementally(describe, body.inputs))
+    if body.outputs is not None:
+        _require_request_size(body.outputs)
+        response = await at.service.call(index.describe_outputs, body.outputs)
+    targets = at.dependencies.config.production_targets if realm == PRODUCTION else ()
+    return build_json_response(
+        replace(response, production_targets=list(targets), inputs=list(filter(None, inputs)))
     )
 
 

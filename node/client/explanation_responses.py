@@ -207,6 +207,8 @@ class WhyResponse(TypedDict):
     """
     inspection: NotRequired[InspectionEntry | None]
     """The latest inspection result for the asset's partition, or null if its latest version has none."""
+    relation: NotRequired[str]
+    """The table or view that dbt built the latest version into, with the dbt target. Omitted if it is unknown."""
     asset_inspection: NotRequired[AssetInspection | None]
     """The inspection results for all of the asset's partitions, or null if there are none."""
     intents: list[ExplainedIntent]

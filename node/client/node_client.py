@@ -100,6 +100,7 @@ if TYPE_CHECKING:
         RunStatusRequest,
     )
     from comity.node.client.list_filters import ListFilter, ListPage
+    from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
     from comity.node.client.responses import (
         DecisionDetails,
         DecisionSummary,
@@ -348,6 +349,12 @@ class NodeClient:
         from comity.node.client.column_schemas import ColumnClassesResponse
 
         return self._post("/v1/column-classes", form, ColumnClassesResponse)
+
+    def find_relations(self, form: RelationsRequest) -> RelationsResponse:
+        """Look up where dbt models were built, and how those relations were protected."""
+        from comity.node.client.relation_schemas import RelationsResponse
+
+        return self._post("/v1/relations", form, RelationsResponse)
 
     def list_unknown_records(self, records: list[str]) -> list[str]:
         """Return the IDs in `records` that the node doesn't store, for example because it was restored."""

@@ -22,7 +22,7 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
 from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
-from comity.node.client.stored_data_schemas import InputEvidence
+from comity.node.client.stored_data_schemas import InputEvidence, RelationBuild
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.exchange.partitioning import Partitioning
@@ -684,6 +684,8 @@ class MaterializationRequest:
     """If the version is a database view, the assets that it is declared to read, in addition to its recorded inputs.
     This is stored only on this node and is not included in any record.
     """
+    build: RelationBuild | None = None
+    """For a dbt model, its relation. This is stored only on this node and is not included in any record."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,16 @@
-"""The client that `comity adopt` and `comity inspect` use to compare stored data with the node's records."""
+"""The client that steps, `comity adopt`, and `comity inspect` use to compare stored data with the node's records."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import zip_longest
 from typing import TypeVar
 
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_client import NodeClient
+from comity.node.client.node_errors import NodeError
+from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_schemas import (
     PARTITIONS_PER_REQUEST_MAX,
     AdoptionCandidate,
@@ -28,6 +32,26 @@ T = TypeVar("T")
 def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
     size = PARTITIONS_PER_REQUEST_MAX
     return (list(items[start : start + size]) for start in range(0, len(items), size))
+
+
+def fetch_relations(client: NodeClient, request: RelationsRequest) -> RelationsResponse:
+    """Look up relations for any number of outputs and inputs. A node before 0.7.0 knows of none."""
+    outputs = [] if request.outputs is None else list(_split_for_requests(request.outputs)) or [list[str]()]
+    try:
+        responses = [
+            client.find_relations(replace(request, outputs=names, inputs=inputs or []))
+            for names, inputs in zip_longest(outputs, _split_for_requests(request.inputs))
+        ]
+    except NodeError as exc:
+        if exc.code != "not_found":
+            raise
+        responses = []
+    merged, *others = responses or [RelationsResponse()]
+    for response in others:
+        merged.inputs.extend(response.inputs)
+        merged.with_exact_entry.extend(response.with_exact_entry)
+        merged.with_record.extend(response.with_record)
+    return merged
 
 
 class StoredDataClient(DerivedClient):

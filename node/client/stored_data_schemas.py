@@ -47,6 +47,56 @@ class PartitionName:
 
 
 @dataclass(frozen=True, slots=True)
+class Relation:
+    """A table or view that dbt builds."""
+
+    warehouse: str
+    """The adapter and the host, account, or file in dbt's profile, such as `postgres://db:5432`."""
+    database: str
+    schema: str
+    identifier: str
+    target: str = ""
+    """The dbt target that resolves to this relation, if it is known. It isn't part of the relation's identity."""
+
+    @property
+    def name(self) -> str:
+        return ".".join(filter(None, (self.database, self.schema, self.identifier)))
+
+    @property
+    def key(self) -> str:
+        """The relation's identity. Case is ignored, as it is in the unquoted names of most warehouses."""
+        return f"{self.warehouse} {self.name}".casefold()
+
+    def describe(self, other: Relation | None = None) -> str:
+        """Format the relation for a message, including its warehouse if `other` has the same name."""
+        warehouse = f" in {self.warehouse}" if other is not None and other.name == self.name else ""
+        return self.name + warehouse + (f" (dbt target {self.target})" if self.target else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """A column that a permit withheld from a relation or replaced in it, or another rule that it applied."""
+
+    kind: Literal["withheld", "replaced", "rule"]
+    description: str
+    column: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RelationBuild:
+    """Where and how dbt built a version."""
+
+    relation: Relation
+    model: str
+    """dbt's unique ID for the model."""
+    protections: list[Protection] = field(default_factory=list[Protection])
+    columns: list[str] = field(default_factory=list[str])
+    """If there are protections, the case-folded columns of the model's query, including the withheld ones."""
+    definition: str = ""
+    """For a relation that stores its query, such as a materialized view, a digest of that query if it is known."""
+
+
+@dataclass(frozen=True, slots=True)
 class WriteEvidence:
     """What a pipeline knows, and the node may not, about the writes that affect an asset."""
 

@@ -88,6 +88,17 @@ class ReplacedVersion:
         return not self.is_derived and not self.partner_owners
 
     @cached_property
+    def restrictions(self) -> list[CodedReason]:
+        """The masks, row filters, and group sizes that were applied to the data or to its inputs."""
+        return [
+            convert_obligation_for_step(obligation)
+            for _, version in self.records
+            if (state := version.header.governance) is not None
+            for obligation in state.restrictions
+            if obligation.code != WITHOUT_CLASS
+        ]
+
+    @cached_property
     def objections(self) -> list[CodedReason]:
         """The reasons why no step may read the version, such as a failed check or an invalidation."""
         findings = (finding for record in self.records for finding in list_adverse_findings(*record))
@@ -133,14 +144,7 @@ def describe_latest_record(
     if (latest := ReplacedVersion.find(core, asset, partition, realm)) is None:
         is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
         return LatestRecord("" if is_governed else "ungoverned")
-    content, states = latest.body.content, (version.header.governance for _, version in latest.records)
-    restrictions = [
-        convert_obligation_for_step(obligation)
-        for state in states
-        if state is not None
-        for obligation in state.restrictions
-        if obligation.code != WITHOUT_CLASS
-    ]
+    content = latest.body.content
     has_older_rules = bool(latest.list_unrecorded_coalitions()) or any(
         explain_outdated_permit(*record) for record in latest.records
     )
@@ -156,7 +160,7 @@ def describe_latest_record(
         media_type=content.media_type,
         columns=list(map(unescape_column_name, content.columns)),
         limits_columns=any(_limits_columns(*record) for record in latest.records),
-        restrictions=restrictions,
+        restrictions=latest.restrictions,
         is_sealed=bool(latest.body.seal),
         is_checked=not (was_adopted or has_older_rules),
         is_adopted=was_adopted,

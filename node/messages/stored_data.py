@@ -47,7 +47,9 @@ def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:
 
 
 def iter_inspection_lines(explanation: WhyResponse) -> Iterator[str]:
-    """Yield the latest inspection result, unless a warning has it, and the worst result among all partitions."""
+    """Yield a dbt model's relation, the latest inspection result unless a warning has it, and the worst partition."""
+    if relation := explanation.get("relation"):
+        yield f"The latest version describes only {quote_if_needed(relation)}."
     result, overall, now = (
         explanation.get("inspection"),
         explanation.get("asset_inspection"),

@@ -163,7 +163,7 @@ def _read_settings(manifest: Mapping[str, Any], unique_id: str, node: _ManifestN
         node.config.materialized == "incremental" and not is_refreshed and has_this_reference(node.raw_code)
     )
     kind = node.language if node.resource_type == "model" else node.resource_type
-    return ModelSettings(adapter, kind, config, is_refreshed, reads_itself)
+    return ModelSettings(adapter, kind, config, is_refreshed, reads_itself, raw_code=node.raw_code)
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,8 @@ OPERATION_KINDS: Final[Mapping[Operation, tuple[ColumnKind, ...]]] = {
 """The kinds of columns that each operation supports in plain SQL."""
 
 STANDARD_MATERIALIZATIONS: Final = ("table", "view", "incremental", "microbatch", "snapshot", "seed")
+STORED_QUERY_MATERIALIZATIONS: Final = ("materialized_view", "dynamic_table", "streaming_table")
+"""The materializations whose existing relation dbt only refreshes, even if the model's query has changed."""
 PARTITION_SETTINGS: Final = ("partition_by", "partitioned_by", "properties")
 _KEY_SETTINGS: Final = (
     "unique_key",
@@ -109,6 +111,7 @@ class ModelSettings:
         config: The model's dbt configuration.
         is_refreshed: Whether dbt builds the whole table, even if the model is incremental.
         reads_itself: Whether the model's query reads the model's own table.
+        raw_code: The model's SQL, including its Jinja.
         is_view_target: Whether a ClickHouse materialized view inserts rows into the model's table.
     """
 
@@ -118,6 +121,7 @@ class ModelSettings:
     is_refreshed: bool = False
     reads_itself: bool = False
     is_view_target: bool = False
+    raw_code: str = ""
 
     @property
     def materialized(self) -> str:
@@ -162,6 +166,18 @@ class ModelSettings:
                 settings += ("options",)
         return self.find_columns((*settings, *ROW_POLICY_SETTINGS))
 
+    def find_external_location(self, alias: str) -> str:
+        """Describe the files that remain after the model's table `alias` is dropped, or return `""` if none do."""
+        if root := self.config.get("location_root"):
+            return f"the directory {alias} under {root}"
+        if self.materialized == "external":
+            return str(self.config.get("location") or f"the file {alias} in the profile's external_root")
+        options: dict[str, Any] = {
+            **(self.config.get("properties") or {}),
+            **(self.config.get("options") or {}),
+        }
+        return str(options.get("external_location") or options.get("path") or "").strip("'")
+
     def find_columns(self, settings: Iterable[str]) -> set[str]:
         """Return the identifiers that appear in the given model settings."""
         names = set[str]()
@@ -194,8 +210,38 @@ class ModelSettings:
 
 def has_this_reference(raw_code: str) -> bool:
     """Check whether a model's Jinja uses `this`, other than in a string such as a hook."""
-    blocks = (re.sub(_JINJA_STRING, "", code) for code in _JINJA_CODE.findall(raw_code))
-    return any(re.search(r"\bthis\b(?!\.(name|identifier|schema|database)\b)", code) for code in blocks)
+    return bool(_list_blocks_with_this(raw_code))
+
+
+def _list_blocks_with_this(raw_code: str) -> list[str]:
+    reference = r"\bthis\b(?!\.(name|identifier|schema|database)\b)"
+    return [
+        code
+        for code in _JINJA_CODE.findall(raw_code)
+        if re.search(reference, re.sub(_JINJA_STRING, "", code))
+    ]
+
+
+def _predict_own_columns(model: ModelSettings) -> set[str]:
+    """Return the case-folded columns that a model's Jinja and SQL appear to read from its own table.
+
+    Only an incremental run has the compiled SQL that shows this exactly, and even that omits calls to `run_query`.
+    """
+    from comity.node.sql_tracing.dbt_forecast import replace_jinja
+    from comity.node.sql_tracing.selected_columns import find_names_read_with_table
+
+    strings = (
+        text for code in _list_blocks_with_this(model.raw_code) for text in re.findall(_JINJA_STRING, code)
+    )
+    in_sql = find_names_read_with_table(replace_jinja(model.raw_code), "", "this", follows_stars=False)
+    return {*re.findall(r"\w+", " ".join(strings).casefold()), *(in_sql or ())}
+
+
+def explain_own_column(column: str, action: str) -> str:
+    return (
+        f"The permit {action} column {column!r}, which the model's query reads from its own table. Read another"
+        " column, or apply the rule to a downstream model."
+    )
 
 
 def _needs_python(code: str, parameters: Mapping[str, object]) -> bool:
@@ -291,7 +337,8 @@ def _explain_unsafe_build(model: ModelSettings, code: str, *, is_computed: bool)
         is_computed or is_filter or materialized not in ("view", "microbatch")
     ):
         return f"This model is materialized as {materialized}. {_USE_TABLE}"
-    if model.reads_itself:
+    # A plain mask on an incremental model matters only if the query reads that column.
+    if model.reads_itself and (is_computed or is_filter or model.is_rebuilt_table):
         return (
             "The model's query reads existing rows from its own table, where values are already replaced or"
             " filtered. Remove {{ this }} from the query, or apply the rule to a downstream model."
@@ -315,6 +362,8 @@ def explain_unsupported_column(
             f"{problem}, which is a key, partition, or event_time column. Different rows would then overwrite"
             " each other. Use another column in the model's settings, or apply the rule to a downstream model."
         )
+    if model.reads_itself and name in _predict_own_columns(model):
+        return explain_own_column(change.column, "replaces the values in")
     if operation in (YEAR, MONTH) and name in map(str.casefold, model.find_columns(PARTITION_SETTINGS)):
         return f"{problem}, which changes the type of a partition column. Partition by another column."
     if model.materialized == "view" and change.code == COARSER and (kind == "text" or operation == PREFIX):

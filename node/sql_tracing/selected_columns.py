@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
+from typing import Any
 
 from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX
 from comity.node.sql_tracing.dbt_forecast import replace_jinja
@@ -38,19 +39,48 @@ def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence
     return ["*"]
 
 
-def find_names_read_with_table(sql: str, dialect: str, table: str) -> set[str] | None:
-    """Return the case-folded names of the columns that a query may read from `table`, or `None` if it may read any."""
-    sqlglot = import_module("sqlglot")
-    try:
-        tree = sqlglot.parse_one(sql, read=dialect)
-    except sqlglot.errors.SqlglotError:
+def _parse_query(sql: str, dialect: str) -> Any:
+    # sqlglot may not be installed, and it can raise exceptions other than its own error types.
+    with suppress(Exception):
+        return import_module("sqlglot").parse_one(sql, read=dialect)
+    return None
+
+
+def find_column_references(sql: str, dialect: str) -> set[str]:
+    """Return the case-folded names of the columns that a query refers to, or nothing if it can't be parsed."""
+    tree = _parse_query(sql, dialect)
+    return set() if tree is None else {part.name.casefold() for part in tree.walk() if part.key == "column"}
+
+
+def find_names_read_with_table(
+    sql: str, dialect: str, table: str, *, follows_stars: bool = True
+) -> set[str] | None:
+    """Return the case-folded names of the columns that a query may read from `table`, or `None` if it may read any.
+
+    With `follows_stars`, the result also has the names that other parts of the query may read through a `*`. It
+    includes `*` itself if whole rows are returned or compared, as in a `union`.
+    """
+    if (tree := _parse_query(sql, dialect)) is None:
         return None
-    names = set[str]()
-    for reference in (part for part in tree.find_all(sqlglot.exp.Table) if part.name == table):
-        select = reference.parent_select or tree
-        is_passed_on = select.is_star and not isinstance(select.parent, sqlglot.exp.Exists)
-        names |= {
-            part.name.casefold()
-            for part in (tree if is_passed_on else select).find_all(sqlglot.exp.Identifier)
-        }
+    exp, names = import_module("sqlglot").exp, set[str]()
+    sources, pending = {table}, [part for part in tree.find_all(exp.Table) if part.name == table]
+    for reference in pending:
+        select, own = reference.parent_select or tree, ("", reference.alias_or_name.casefold())
+        parts = list(select.walk(prune=lambda part: part.key == "with"))
+        columns = (part for part in parts if part.key == "column" and not part.is_star)
+        names |= {column.name.casefold() for column in columns if column.table.casefold() in own}
+        joins = [part for part in parts if part.key == "join"]
+        names |= {name.name.casefold() for join in joins for name in join.args.get("using") or ()}
+        if own[1] in names or any(join.method == "NATURAL" for join in joins):
+            return None
+        has_star = any(item.is_star and item.text("table").casefold() in own for item in select.expressions)
+        if not (follows_stars and has_star) or isinstance(select.parent, exp.Exists):
+            continue
+        if isinstance(select.parent, exp.Subquery) and select.parent.parent.key in ("from", "join"):
+            pending.append(select.parent)
+        elif not isinstance(select.parent, exp.CTE):
+            names |= {"*", *(part.name.casefold() for part in tree.find_all(exp.Identifier))}
+        elif (name := select.parent.alias.casefold()) not in sources:
+            sources.add(name)
+            pending.extend(part for part in tree.find_all(exp.Table) if part.name.casefold() == name)
     return names

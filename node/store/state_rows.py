@@ -166,6 +166,31 @@ class VersionFactsRow(TableRow, frozen=True):
     has_lost_write: int
 
 
+class RelationRow(TableRow, frozen=True):
+    """The latest version that dbt built into a relation, with its `RelationBuild` as JSON.
+
+    See `node/derived_state/relations.py`.
+    """
+
+    table = "relations"
+    realm: str
+    key: str
+    asset: str
+    version: bytes
+    build: bytes
+
+
+class VersionRelationRow(TableRow, frozen=True):
+    """The `Relation` of a partition's version `generation`, as JSON. It is ignored once there is a later version."""
+
+    table = "version_relations"
+    realm: str
+    asset: str
+    partition: str
+    generation: int
+    relation: bytes
+
+
 class InspectionRow(TableRow, frozen=True):
     """The latest result of inspecting a partition's stored data. See `node/derived_state/inspections.py`.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 9
+SCHEMA_VERSION: Final = 10
 """The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -204,6 +204,12 @@ CREATE TABLE inspections (
 CREATE INDEX inspections_unrecorded ON inspections (reporter, rank, at) WHERE head = 0;
 CREATE TABLE version_facts (
     realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, view_sources BLOB, has_lost_write SMALLINT,
+    PRIMARY KEY (realm, asset, partition)
+)""",
+    10: """
+CREATE TABLE relations (realm VARCHAR, key VARCHAR, asset VARCHAR, version BLOB, build BLOB, PRIMARY KEY (realm, key));
+CREATE TABLE version_relations (
+    realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, relation BLOB,
     PRIMARY KEY (realm, asset, partition)
 )""",
 }

@@ -54,6 +54,7 @@ from comity.node.derived_state.record_lookup import (
     is_full_record_id,
     list_asset_heads,
 )
+from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
@@ -232,6 +233,8 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         "now": core.clock.now(),
         "gaps": convert_gaps_to_entries(find_record_gaps(core, newest) if newest is not None else ()),
     }
+    if newest is not None and (relation := find_version_relation(core, newest)):
+        response["relation"] = relation.describe()
     return _add_stored_data(core, subject, response)
 
 

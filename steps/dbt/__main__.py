@@ -14,8 +14,16 @@ from comity.node.os_utils.garbage_collection import pause_gc
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.governed_models import PermitEnforcer
-from comity.steps.dbt.internals import require_supported_dbt, run_dbt, run_dbt_in_audit_mode
-from comity.steps.dbt.plan import read_plan
+from comity.steps.dbt.guard import explain_guarded_selection
+from comity.steps.dbt.inspection import serve_table_requests
+from comity.steps.dbt.inspection_messages import INSPECT_COMMAND
+from comity.steps.dbt.internals import (
+    require_supported_dbt,
+    run_dbt,
+    run_dbt_in_audit_mode,
+    run_with_dbt_project,
+)
+from comity.steps.dbt.plan import DbtPlan, read_plan
 
 GC_THRESHOLD: Final = 20_000
 """The number of new objects that triggers garbage collection. dbt creates thousands for each model. With Python's
@@ -32,14 +40,23 @@ def _import_dbt() -> None:
     gc.set_threshold(GC_THRESHOLD)
 
 
+def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
+    if plan.guard is not None and plan.guard.is_required:
+        require_supported_dbt()
+    check = partial(explain_guarded_selection, plan.guard) if plan.guard is not None else None
+    run_dbt_in_audit_mode(arguments, partial(record_audit_mode_columns, plan), check)
+
+
 def main(arguments: list[str]) -> None:
     if not arguments:
         raise SystemExit("usage: python -P -m comity.steps.dbt PLAN [DBT-ARGUMENT]...")
     try:
-        plan = read_plan(Path(arguments[0]))
+        plan = None if arguments[0] == INSPECT_COMMAND else read_plan(Path(arguments[0]))
         _import_dbt()
-        if plan.in_audit_mode:
-            run_dbt_in_audit_mode(arguments[1:], partial(record_audit_mode_columns, plan))
+        if plan is None:
+            run_with_dbt_project(arguments[1:], serve_table_requests)
+        elif plan.in_audit_mode:
+            _run_without_permits(plan, arguments[1:])
         else:
             run_dbt(arguments[1:], PermitEnforcer(plan))
     except ConfigError as exc:

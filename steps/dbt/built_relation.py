@@ -1,28 +1,23 @@
-"""Checks a dbt model's table or view against its permit, and removes a relation's data if the check fails."""
+"""Checks a dbt model's table or view against its permit."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.value_obligations import ColumnObligation
 from comity.steps.dbt.plain_sql import PlainSql, count_matching_rows
-from comity.steps.enforcement.checking import RowOrigin, find_permit_violation
-from comity.steps.enforcement.column_names import resolve_count_obligations
+from comity.steps.enforcement.checking import RowOrigin, find_permit_violation, require_within_permit
 from comity.steps.enforcement.export_checks import ContactFindings
 from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     CountObligation,
-    has_person_count_obligation,
-    has_value_obligations,
 )
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.engine_base import Engine
-from comity.steps.engines.restricting import build_count_test_sql, qualify_column, remove_small_groups
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.engines.restricting import build_count_test_sql, qualify_column
 
 if TYPE_CHECKING:
     from comity.steps.dbt.model import DbtModel
@@ -33,11 +28,11 @@ _EVERY_ROW: Final = "1 = 1"
 class BuiltRelation(EngineRows):
     """The table or view that dbt built for a model, wrapped so that it can be checked against a permit."""
 
-    snapshot_columns: Collection[str] = ()
-    """The metadata columns that dbt adds to a snapshot, which are allowed even if the permit doesn't list them."""
+    bookkeeping_columns: Collection[str] = ()
+    """The columns that dbt or its adapter adds, which are allowed even if the permit doesn't list them."""
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
-        dbt_columns = {name: "" for name in self.names if self.fold_name(name) in self.snapshot_columns}
+        dbt_columns = {name: "" for name in self.names if self.fold_name(name) in self.bookkeeping_columns}
         return dbt_columns | super().get_allowed_columns(permitted)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
@@ -59,6 +54,22 @@ class BuiltRelation(EngineRows):
         ):
             self._prefetch(permitted)
             return find_permit_violation(self, permitted)
+
+    def require_permitted(self, permitted: PermittedOutput) -> None:
+        """Raise `UnwritableError` unless the rows comply with a permit."""
+        self._prefetch(permitted)
+        require_within_permit(self, permitted)
+
+    def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
+        # Hudi's commit times and file names can look like card numbers.
+        return {
+            name: found
+            for name, found in super().scan_for_pii(permitted).items()
+            if not self._is_hudi_column(name)
+        }
+
+    def _is_hudi_column(self, name: str) -> bool:
+        return name.startswith("_hoodie_") and name in self.bookkeeping_columns
 
     def _prefetch(self, permitted: PermittedOutput) -> None:
         """Load in advance whatever checking a permit will need."""
@@ -119,51 +130,15 @@ class SqlCheckedRows(BuiltRelation):
         return {} if self._is_collecting else super().scan_for_pii(permitted)
 
 
-def open_relation(model: DbtModel, *, uses_python: bool = False) -> BuiltRelation:
+def open_relation(
+    model: DbtModel, *, uses_python: bool = False, origin: RowOrigin = "added_to"
+) -> BuiltRelation:
     """Wrap a model's existing table or view, to be checked by the same implementation that restricted it."""
+    model.describe_from_catalog_if_needed()
     relation = (
-        BuiltRelation(model.engine, model.stored_rows, "added_to")
+        BuiltRelation(model.engine, model.stored_rows, origin)
         if uses_python or not model.is_listed
-        else SqlCheckedRows(model.engine, model.stored_rows, "added_to", model.plain_sql)
+        else SqlCheckedRows(model.engine, model.stored_rows, origin, model.plain_sql)
     )
-    relation.snapshot_columns = model.snapshot_meta_columns
+    relation.bookkeeping_columns = model.bookkeeping_columns
     return relation
-
-
-def quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Take a built relation's disallowed data away from its readers, and return a message about what remains."""
-    if not model.is_local or model.get_relation().type != "table":
-        # A renamed table would keep its grants, and a copy would inherit those of its schema.
-        return model.drop_relation()
-    if has_value_obligations(permitted) or has_person_count_obligation(permitted):
-        # In a masked table, there is no way to tell which rows a hook added, so delete them all.
-        backup = model.back_up_and_restrict_table((), f"delete from {model.name}")
-        return f"The unrestricted data was moved to {backup}. The model's table is now empty."
-    backup = restrict_existing_table(model, permitted)
-    return f"The unrestricted data was moved to {backup}. The model's table now contains only the permitted data."
-
-
-def restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Back up a dbt model's existing table, and then remove from the original whatever the permit withholds.
-
-    Return the name of the backup table.
-    """
-    relation = open_relation(model)
-    filled, removal = relation.list_non_empty_columns(relation.names), ""
-    # Small groups can be identified only by columns that have values.
-    obligations = [
-        narrowed
-        for obligation in resolve_count_obligations(relation.names, permitted)
-        if (narrowed := obligation.project_onto_columns(filled))
-    ]
-    if obligations:
-        removal = f"delete from {model.name} as comity_old"
-        rows = f"(select {model.row_id} as comity_row, * from {model.name})"
-        # If removing small groups doesn't converge, delete every row.
-        with suppress(UnwritableError):
-            kept_rows = remove_small_groups(
-                model.engine, rows, model.engine.get_column_types(rows), obligations, for_view=True
-            )
-            same = f"comity_kept.comity_row = comity_old.{model.row_id}"
-            removal += f" where not exists (select 1 from {kept_rows} as comity_kept where {same})"
-    return model.back_up_and_restrict_table(relation.list_columns_to_clear(permitted), removal)

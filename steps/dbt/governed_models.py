@@ -1,28 +1,29 @@
 """Checks each dbt model against its permit before and after the model is built.
 
-This module also detects changes to the project's source files, and reports in a results file what was built for each
-model.
+This module also reports in a results file what was built for each model.
 """
 
 from __future__ import annotations
 
 import re
 import threading
-import time
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.stored_data_schemas import Relation
 from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
+from comity.node.sql_tracing.selected_columns import find_column_references
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
-from comity.protocol.errors import ConfigError
-from comity.steps.dbt.built_relation import open_relation, quarantine_relation, restrict_existing_table
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.built_relation import open_relation
+from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.lost_classes import (
@@ -32,24 +33,44 @@ from comity.steps.dbt.lost_classes import (
 )
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
+from comity.steps.dbt.quarantine import quarantine_relation
+from comity.steps.dbt.relation_rules import RELATION_MISMATCH, RelationRules, describe_other_relation
 from comity.steps.dbt.restricting import (
     ModelWithholding,
+    plan_model_restriction,
     prepare_warehouse,
     require_supported_permit,
     restrict_model_query,
     uses_python_functions,
 )
-from comity.steps.dbt.scans import measure_model, plan_scans
+from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.enforcement.column_names import find_allowed_columns
+from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.enforcement.export_checks import require_allowlist
-from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_value_obligations, needs_pii_scan
+from comity.steps.enforcement.obligations import has_value_obligations, needs_pii_scan
 from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, is_changed_since
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
+
+
+@dataclass(slots=True)
+class _ModelState:
+    """What one dbt process has found out about a model, across all of its batches.
+
+    Attributes:
+        backup: The table to which Comity moved existing rows that exceeded the permit.
+        definition: As in `RelationBuild`.
+    """
+
+    withheld: ModelWithholding = field(default_factory=ModelWithholding)
+    problem: CodedReason | None = None
+    returned: ReturnedColumns | None = None
+    backup: str = ""
+    definition: str = ""
+    warnings: list[str] = field(default_factory=list[str])
+    failure_tables: list[str] = field(default_factory=list[str])
+    has_checked_existing_rows: bool = False
 
 
 class PermitEnforcer:
@@ -63,54 +84,39 @@ class PermitEnforcer:
         self._plan = plan
         self._results = ModelResultsFile(Path(plan.results))
         self._lock = threading.Lock()
-        self._withheld: defaultdict[str, ModelWithholding] = defaultdict(ModelWithholding)
-        self._problems: dict[str, CodedReason] = {}
-        self._returned: dict[str, ReturnedColumns] = {}
-        self._quarantine_tables: dict[str, str] = {}
+        self._states = {model: _ModelState() for model in plan.models}
         self._keeps_older_rows: dict[str, bool] = {}
         """For each model, whether its table has kept rows from earlier runs."""
-        self._started_ns = time.time_ns() - FILE_CLOCK_LAG_NS
-        self._unchecked = dict(plan.sources.assets)
         self._self_test, self._known_columns = SelfTest(), KnownColumns()
-        self._checked_existing_tables = set[str]()
-        self._seeds: dict[str, str] = {}
+        self._sources = SourceFileCheck(plan.sources)
+        self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
+        self._manifest: Any = None
 
     def check_parsed_project(
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
     ) -> str:
-        """Check that dbt parsed the same files that the intent lists, and that none of them changed in the meantime.
-
-        The check runs only once. Return a message that describes the problem, or an empty string if there is none.
-        """
+        """Return a message if dbt parsed other files than those that the intent lists, or else an empty string."""
         self._graph = graph
-        planned, self._unchecked = self._unchecked, {}
-        if not (models := sorted(planned.keys() & graph["nodes"].keys())):
+        if change := self._sources.find_project_change(project, graph, macros):
+            self._report_problem(*change)
+        return change[1].message if change else ""
+
+    def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
+        """Return a message if the selected models must not be built with this target, or else an empty string."""
+        self._manifest = manifest
+        for test in (
+            node for node in manifest.nodes.values() if getattr(node, "should_store_failures", False)
+        ):
+            for model in self._states.keys() & test.depends_on.nodes:
+                self._states[model].failure_tables.append(f"{test.schema}.{test.alias}")
+        models = sorted(selected.keys() & self._states.keys())
+        if not (problem := self._rules.find_target_problem(selected[models[0]].target) if models else None):
             return ""
-        try:
-            current, files = DbtSources(Path(project)), set[str]()
-            for model in models:
-                approved_lists = [self._plan.sources.lists[at] for at in planned[model]]
-                if (lists := current.get_node_file_lists(graph, model)) is None:
-                    raise ConfigError(
-                        f"dbt compiles {model} from different files than those listed in Dagster's manifest"
-                    )
-                _require_unchanged_sources(model, lists, approved_lists)
-                files.update(lists[1], () if files else lists[0])
-                if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
-                    self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
-            if added := {path for package, path in macros if package == current.name} - files:
-                raise ConfigError(f"{min(added)} was added")
-            for path in {file.rpartition("#")[0] or file for file in files}:
-                if is_changed_since(
-                    str(current.file_locations.get(path, current.root / path)), self._started_ns
-                ):
-                    raise ConfigError(f"{path} was modified while dbt was reading it")
-        except ConfigError as exc:
-            cause = _build_code_drift_cause(str(exc))
-            self._append_result(ModelResult(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
-            return cause.message
-        return ""
+        for model in models:
+            self._report_problem(model, problem)
+        names = [AssetName.from_id(self._plan.models[model].asset).path for model in models]
+        return f"Cannot build {format_truncated_list(names)}. {problem.message}"
 
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
@@ -121,7 +127,7 @@ class PermitEnforcer:
             DbtRuntimeError: if the model can't be built under its permit, or if no permit was requested for it.
         """
         if problem := self._plan.stopped.get(model.id):
-            self._append_result(ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            self._report_problem(model.id, problem)
             raise model.build_dbt_error(f"Comity: {problem.message}")
         permitted = self._plan.models.get(model.id)
         if permitted is None:
@@ -139,74 +145,135 @@ class PermitEnforcer:
             or model.reads_itself
             or model.settings.has_foreign_rows,
         )
+        state, stored_query = (
+            self._states[model.id],
+            StoredQuery(model, permitted, self._rules.find_write(model.relation)),
+        )
+        try:
+            self._check_relations(model, permitted)
+            self._check_settings(model, permitted)
+            stored_query.require_recorded_query()
+            if model.has_pre_hooks:
+                self._check_before_pre_hooks(model, permitted)
+            self._restrict_query(model, permitted)
+            stored_query.compare_unrecorded_query()
+        except UnwritableError as exc:
+            notes = [f"Rows that exceeded the permit were moved to {state.backup}."] if state.backup else []
+            if model.has_run_pre_hooks:
+                notes.append(
+                    "The model's pre-hooks have already run, so any rows that they deleted may now be missing."
+                )
+            raise self._record_refusal(model, exc.cause, *notes) from exc
+        state.definition = stored_query.digest
+        state.warnings += stored_query.warnings
+        self._keeps_older_rows[model.id] |= bool(stored_query.warnings)
+
+    def _check_relations(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Refuse a model that would lose protections, or read a table that its input's record doesn't describe."""
+        asset = AssetName.from_id(permitted.asset).path
+        if cause := self._rules.find_lost_protection(asset, model.id, model.relation, permitted):
+            raise UnwritableError(cause)
+        for parent, relation, is_deferred in (
+            () if self._plan.is_preview else model.iter_read_relations(self._manifest)
+        ):
+            if is_deferred and parent in self._plan.models:
+                problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
+                raise build_unwritable_error(RELATION_MISMATCH, problem, "Run dbt without --defer.")
+            for recorded in (
+                each for each in self._plan.inputs.get(parent, ()) if each.is_elsewhere(relation)
+            ):
+                problem = describe_other_relation(recorded, relation)
+                if is_deferred:
+                    fix = "dbt would defer to the second table. Run dbt without --defer, or in a preview."
+                    raise build_unwritable_error(RELATION_MISMATCH, problem, fix)
+                fix = f"Materialize {recorded.asset} with this target, or select it in the same run."
+                if not recorded.can_describe(relation):
+                    reason = "This model reads the second table, which isn't known to be protected in the same way."
+                    raise build_unwritable_error(RELATION_MISMATCH, f"{problem} {reason}", fix)
+                self._states[model.id].warnings.append(
+                    f"{problem} {asset} reads the second table, but its record cites that version. {fix}"
+                )
+                # That table was filtered with older lists, if at all.
+                self._keeps_older_rows[parent] = True
+
+    def _check_settings(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Run the checks that need neither the model's query nor its rows."""
         if model.id in self._plan.with_lost_rows:
             if model.will_add_to_existing_table():
-                raise self._record_refusal(model, LOST_ROWS_CAUSE)
+                raise UnwritableError(LOST_ROWS_CAUSE)
             # This batch replaces the table, so later batches may add to it.
             self._plan.with_lost_rows.remove(model.id)
-        try:
-            # An export without an allowlist must report its columns first, so that they can be reviewed.
-            if permitted.columns or not permitted.has_allowlist:
-                require_supported_permit(model, permitted)
-                prepare_warehouse(model, permitted, self._self_test)
-                plan_scans(model, permitted, self._self_test)
-            if permitted.export is not None and model.id not in self._returned:
-                self._returned[model.id] = returned = describe_model_columns(model, permitted)
-                require_allowlist(permitted, returned.columns)
-            if model.id in self._plan.without_digest and not permitted.unbound:
-                text = (
-                    "The model's table has digest=False, which the policy must allow explicitly. Set"
-                    " `unbound = true` in the asset's policy entry."
-                )
-                raise build_unwritable_error("output_not_bound", text)
-            permitted = self._plan.models[model.id] = withhold_derived_columns(
-                model, permitted, self._known_columns
-            )
-            require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
-            if not _has_restrictions(permitted):
-                return
-            withheld = restrict_model_query(
-                model, replace(permitted, values=self._get_permit_values(model)), self._self_test
-            )
-            require_no_pii_in_query(model, permitted)
-        except UnwritableError as exc:
-            raise self._record_refusal(model, exc.cause) from exc
-        if model.id not in self._checked_existing_tables:
-            self._check_existing_relation(model, permitted)
-            self._checked_existing_tables.add(model.id)
-        with self._lock:
-            totals = self._withheld[model.id]
-            totals.columns |= withheld.columns
-            totals.rows += withheld.rows
-
-    def _check_existing_relation(self, model: DbtModel, permitted: PermittedOutput) -> None:
-        """Make sure that the rows that dbt will keep meet the permit, by restricting them or refusing the model."""
-        if model.will_refresh_materialized_view() and (
-            violation := open_relation(model).find_violation(permitted)
-        ):
-            fix = "dbt would only refresh this materialized view. Run dbt with --full-refresh to rebuild it."
-            raise self._record_refusal(model, violation, fix)
-        if not model.will_add_to_existing_table():
+        # An export without an allowlist must report its columns first, so that they can be reviewed.
+        if _lacks_allowlist(permitted):
             return
-        fix = (
-            "Set the withheld columns to null and delete the disallowed rows"
-            if model.kind == "snapshot"
-            else "Drop the table, or run dbt with --full-refresh"
-        )
-        is_masked = has_value_obligations(permitted)
-        relation = open_relation(model)
-        has_withheld = len(relation.get_allowed_columns(permitted)) < len(relation.names)
-        if (permitted.obligations or has_withheld) and model.has_hidden_rows():
+        require_supported_permit(model, permitted)
+        prepare_warehouse(model, permitted, self._self_test)
+        plan_scans(model, permitted, self._self_test)
+        if model.id in self._plan.without_digest and not permitted.unbound:
             text = (
-                "Comity cannot check the existing rows, because the table has a row access or masking policy."
+                "The model's table has digest=False, which the policy must allow explicitly. Set"
+                " `unbound = true` in the asset's policy entry."
             )
-            fix = "Move the policy to a view, or set materialized='table'."
-            raise self._record_refusal(model, CodedReason(NOT_ENFORCEABLE, message=text), fix)
-        if not (violation := relation.find_violation(permitted)):
+            raise build_unwritable_error("output_not_bound", text)
+
+    def _check_before_pre_hooks(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Find as many refusals as possible before the pre-hooks run, because they may delete rows to reload them.
+
+        The checks are repeated afterward, because a hook can change both the query's inputs and the table.
+        """
+        has_history = model.will_add_to_existing_table() or model.will_keep_stored_query()
+        can_be_refused = _has_restrictions(permitted) or bool(
+            permitted.classed or self._collect_withheld_upstream_columns(model)
+        )
+        if not (_lacks_allowlist(permitted) or (has_history and can_be_refused)):
             return
-        if is_masked or not model.is_local:
-            raise self._record_refusal(model, violation, f"The existing rows were left unchanged. {fix}.")
-        self._quarantine_tables[model.id] = restrict_existing_table(model, permitted)
+        with model.try_without_pre_hooks() as is_query_valid:
+            if is_query_valid:
+                if _lacks_allowlist(permitted):
+                    self._report_export_columns(model, permitted)
+                permitted = self._trace_columns(model, permitted)
+                if _has_restrictions(permitted):
+                    with_values = replace(permitted, values=self._get_permit_values(model))
+                    plan_model_restriction(model, with_values, self._self_test)
+            elif has_history and _lacks_allowlist(permitted):
+                names = list(open_relation(model).names)
+                self._states[model.id].returned = ReturnedColumns(permitted.asset, names)
+                require_allowlist(permitted, names)
+            self._check_existing_rows(model, permitted)
+
+    def _report_export_columns(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        state = self._states[model.id]
+        if permitted.export is not None:
+            state.returned = state.returned or describe_model_columns(model, permitted)
+            require_allowlist(permitted, state.returned.columns)
+
+    def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
+        permitted = withhold_derived_columns(model, permitted, self._known_columns)
+        require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
+        return permitted
+
+    def _check_existing_rows(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        state = self._states[model.id]
+        if _has_restrictions(permitted) and not state.has_checked_existing_rows:
+            backup = require_permitted_existing_rows(model, permitted)
+            state.backup = " and ".join(filter(None, (state.backup, backup)))
+
+    def _restrict_query(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        self._report_export_columns(model, permitted)
+        permitted = self._plan.models[model.id] = self._trace_columns(model, permitted)
+        if not _has_restrictions(permitted):
+            return
+        withheld = restrict_model_query(
+            model, replace(permitted, values=self._get_permit_values(model)), self._self_test
+        )
+        require_no_pii_in_query(model, permitted)
+        self._check_existing_rows(model, permitted)
+        with self._lock:
+            state = self._states[model.id]
+            state.has_checked_existing_rows = True
+            state.withheld.columns |= withheld.columns
+            state.withheld.query_columns |= withheld.query_columns
+            state.withheld.rows += withheld.rows
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
         """Check a built model against its permit, and report the model's digest in the run's results file.
@@ -218,68 +285,82 @@ class PermitEnforcer:
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             return
-        if problem := self._problems.get(model.id):
-            raise model.build_dbt_error(f"Comity: {problem.message}")
+        state, with_values = self._states[model.id], replace(permitted, values=self._plan.values)
+        if state.problem:
+            raise model.build_dbt_error(f"Comity: {state.problem.message}")
         if not built:
             return
-        # dbt doesn't read a seed file until it loads the seed.
-        if model.id in self._seeds and is_changed_since(self._seeds[model.id], self._started_ns):
-            raise self._record_refusal(
-                model,
-                _build_code_drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it"),
-            )
+        if change := self._sources.find_seed_change(model.id):
+            raise self._record_refusal(model, change)
         # The table contains all partitions, so its digest wouldn't match any single partition.
         should_hash = not permitted.partition and model.id not in self._plan.without_digest
         scans = plan_scans(model, permitted, self._self_test)
         with model.read_committed_state():
             relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
-            violation, content = None, UNBOUND
-            if _has_restrictions(permitted):
-                violation = relation.find_violation(replace(permitted, values=self._plan.values))
+            violation, content = (
+                relation.find_violation(with_values) if _has_restrictions(permitted) else None,
+                UNBOUND,
+            )
             if not violation:
-                is_restricted = bool(permitted.obligations or self._withheld[model.id].columns)
                 content = measure_model(
                     model,
                     relation,
                     permitted,
-                    is_restricted=is_restricted,
+                    is_restricted=bool(permitted.obligations or state.withheld.columns),
                     should_hash=should_hash and scans.can_hash,
                 )
         if violation:
-            raise self._record_refusal(model, violation, quarantine_relation(model, permitted))
+            outcome = quarantine_relation(model, with_values, state.withheld.query_columns)
+            raise self._record_refusal(model, violation, outcome)
         self._known_columns.update(model.name, relation.names)
-        withheld = self._withheld[model.id]
+        skipped_scans = scans.warnings or build_skipped_scan_warnings(
+            model.engine, list(relation.names), permitted
+        )
         self._append_result(
-            ModelResult(
-                model.id,
-                content.digest,
-                content.size,
-                content.media_type,
-                content.rows,
-                list(find_allowed_columns(content.columns, permitted, model.engine.fold_case).values()),
-                content.bound_by,
-                sorted(withheld.columns),
-                withheld.rows,
-                set_aside=self._quarantine_tables.get(model.id, ""),
-                dataset=model.dataset,
+            replace(
+                describe_content(model, content, permitted, state.withheld.columns, state.definition),
+                rows_withheld=state.withheld.rows,
+                set_aside=state.backup,
                 keeps_rows=self._keeps_older_rows.get(model.id, False),
                 warnings=[
+                    *dict.fromkeys(state.warnings),
                     *clear_statistics(model.name, relation, permitted),
-                    *(
-                        scans.warnings
-                        or build_skipped_scan_warnings(model.engine, list(relation.names), permitted)
-                    ),
+                    *skipped_scans,
                 ],
-                returned=self._returned.get(model.id),
+                returned=state.returned,
+                failure_tables=state.failure_tables,
             )
         )
+
+    def explain_untestable_column(self, test: DbtModel) -> str:
+        """Explain that a data test reads a withheld column, or return an empty string if it doesn't.
+
+        The column may still exist with only nulls, so the test's query wouldn't fail.
+        """
+        with self._lock:
+            built = [self._results.read_latest().get(parent) for parent in test.parents]
+        if test.is_unit_test or not any(result and result.columns_withheld for result in built):
+            return ""
+        # A name may also belong to another of the test's tables, whose column must still be tested.
+        available = {name.casefold() for result in built if result for name in result.columns}
+        read = find_column_references(test.sql, test.engine.parser) - available if all(built) else set[str]()
+        return "; ".join(
+            self._describe_withheld_column(result.model, column)
+            for result in filter(None, built)
+            for column in result.columns_withheld
+            if column.casefold() in read
+        )
+
+    def _describe_withheld_column(self, model: str, column: str) -> str:
+        return f"the permit for {self._plan.models[model].asset} withholds column {column!r}"
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
         """Explain how a permit may have caused a dbt error, or return an empty string if there is no explanation.
 
         The explanation lists the columns that appear in the error and that were withheld from the model or its parents.
         """
-        if model.id in self._problems:
+        state = self._states.get(model.id)
+        if state is not None and state.problem:
             return ""
         # A unit test depends on the model that it tests, but its fixtures have the columns of that model's inputs.
         parents = (
@@ -288,10 +369,10 @@ class PermitEnforcer:
         with self._lock:
             built = self._results.read_latest()
             withheld = {parent: built[parent].columns_withheld for parent in parents if parent in built}
-            if model.id in self._withheld:
-                withheld[model.id] = sorted(self._withheld[model.id].columns)
+            if state is not None:
+                withheld[model.id] = sorted(state.withheld.columns)
         hints = [
-            f"the permit for {self._plan.models[name].asset} withholds column {column!r}"
+            self._describe_withheld_column(name, column)
             for name, columns in withheld.items()
             for column in columns
             if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
@@ -333,7 +414,11 @@ class PermitEnforcer:
         if not model.is_incremental_or_snapshot:
             return set()
         with self._lock:
-            withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
+            withheld = {
+                name: set(state.withheld.columns)
+                for name, state in self._states.items()
+                if state.withheld.columns
+            }
         ancestors = find_dbt_ancestors(self._graph, model.parents) if withheld else ()
         return {column for name in ancestors for column in withheld.get(name, ())}
 
@@ -342,38 +427,26 @@ class PermitEnforcer:
         message = " ".join([f"{asset}: {as_sentence(cause.message)}", *more])
         problem = CodedReason(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
-            known = self._problems.setdefault(model.id, problem)
-        if known is problem:
-            refused = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem)
-            self._append_result(replace(refused, returned=self._returned.get(model.id)))
+            state = self._states[model.id]
+            state.problem = state.problem or problem
+        if state.problem is problem:
+            self._report_problem(model.id, problem, state.returned)
         return model.build_dbt_error(f"Comity: {problem.message}")
+
+    def _report_problem(
+        self, model: str, problem: CodedReason, returned: ReturnedColumns | None = None
+    ) -> None:
+        self._append_result(
+            ModelResult(model, "", 0, "", 0, [], "nothing", [], 0, problem, returned=returned)
+        )
 
     def _append_result(self, built: ModelResult) -> None:
         with self._lock:
             self._results.append(built)
 
 
-def _require_unchanged_sources(
-    model: str, lists: list[dict[str, str]], approved_lists: list[dict[str, str]]
-) -> None:
-    for files in lists:
-        if files not in approved_lists:
-            changed = [
-                path for path in files if all(known.get(path) != files[path] for known in approved_lists)
-            ]
-            raise ConfigError(
-                f"{changed[0]} has changed" if changed else f"a source file of {model} was removed"
-            )
-
-
-def _build_code_drift_cause(change: str) -> CodedReason:
-    fix = "Run `dbt parse`, reload the definitions, and start a new run."
-    return CodedReason(
-        "context_drifted",
-        message=(
-            f"The dbt project has changed since Comity hashed it for this step: {as_sentence(change)} {fix}"
-        ),
-    )
+def _lacks_allowlist(permitted: PermittedOutput) -> bool:
+    return permitted.has_allowlist and not permitted.columns
 
 
 def _has_restrictions(permitted: PermittedOutput) -> bool:

@@ -14,10 +14,12 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
+from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
+from comity.steps.dbt.relations import identify_relation
 
 SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
 """The oldest and newest supported versions of dbt-core."""
@@ -33,6 +35,10 @@ REQUIRED_DBT_APIS: Final = {
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
         "MicrobatchModelRunner.execute(self, model, ...)",
     ),
+    "dbt.task.runnable": ("GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",),
+    "dbt.task.clone": ("CloneTask",),
+    "dbt.task.run_operation": ("RunOperationTask.run(self)", "RunOperationTask.interpret_results"),
+    "dbt.adapters.factory": ("get_adapter(config)",),
     "dbt.task.test": ("TestRunner.execute(self, test, ...)",),
     "dbt.contracts.results": (
         "RunResult(status, timing, thread_id, execution_time, adapter_response, message, failures, node)",
@@ -64,6 +70,9 @@ UNSUPPORTED_COMMANDS: Final = ("clone", "retry")
 
 _LATEST_VIEW_METHOD: Final = "_latest_version_pointer_identifier"
 
+SelectionCheck: TypeAlias = Callable[[Any, Mapping[str, Relation]], str]
+"""A function like `ModelEnforcer.check_selection`."""
+
 
 class ModelEnforcer(Protocol):
     """The interface for enforcing permits on models while dbt builds them."""
@@ -80,6 +89,14 @@ class ModelEnforcer(Protocol):
 
         `macros` contains the package name and file path of each macro.
         """
+        ...
+
+    def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
+        """Return the reason why dbt must not build these models, or `""`. No statement or hook has run yet."""
+        ...
+
+    def explain_untestable_column(self, test: DbtModel) -> str:
+        """Explain that a test reads a withheld column, or return an empty string if it doesn't."""
         ...
 
     def on_before_build(self, model: DbtModel) -> None:
@@ -106,16 +123,19 @@ def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
     """
     require_supported_dbt()
     install_enforcement_hooks(enforcer)
+    _install_selection_check(enforcer.check_selection)
     cli = import_module("dbt.cli.main").cli
     for name in UNSUPPORTED_COMMANDS:
         cli.commands[name].callback = functools.partial(_refuse_command, name)
     cli(arguments, prog_name="dbt")
 
 
-def run_dbt_in_audit_mode(arguments: list[str], on_built: Callable[[DbtModel], None]) -> None:
+def run_dbt_in_audit_mode(
+    arguments: list[str], on_built: Callable[[DbtModel], None], check: SelectionCheck | None = None
+) -> None:
     """Run the dbt CLI without enforcing permits, and call `on_built` for each model that it builds.
 
-    If the installed dbt is not supported, it runs without the callback.
+    If the installed dbt is not supported, it runs without the callback and the check.
     """
 
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
@@ -126,7 +146,47 @@ def run_dbt_in_audit_mode(arguments: list[str], on_built: Callable[[DbtModel], N
     with suppress(ConfigError):
         require_supported_dbt()
         _patch_method(import_module("dbt.task.run").ModelRunner, "_execute_model", build_and_report)
+        if check is not None:
+            _install_selection_check(check)
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
+
+
+def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], None]) -> None:
+    """Have dbt parse its project, call `function` with the adapter and the manifest, and exit.
+
+    This replaces the work of `dbt run-operation`, which unlike the other commands runs no hooks and creates no schemas.
+    """
+    require_supported_dbt()
+    task = import_module("dbt.task.run_operation").RunOperationTask
+    _patch_method(task, "run", lambda _, call: function(_get_adapter(call["self"]), call["self"].manifest))
+    task.interpret_results = lambda *_: True
+    import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
+
+
+def _get_adapter(task: Any) -> Any:
+    return import_module("dbt.adapters.factory").get_adapter(task.config)
+
+
+def _install_selection_check(check: SelectionCheck) -> None:
+    """Patch dbt to call `check` before any command that builds models, including `dbt retry`, starts its work."""
+    builders = import_module("dbt.task.run").RunTask, import_module("dbt.task.clone").CloneTask
+
+    def check_and_execute(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        task: Any = arguments["self"]
+        if isinstance(arguments["self"], builders):
+            adapter, nodes = _get_adapter(task), map(task.manifest.nodes.get, arguments["selected_uids"])
+            selected = {
+                node.unique_id: identify_relation(adapter, node)
+                for node in nodes
+                if node is not None and node.is_refable and not node.is_ephemeral_model
+            }
+            if problem := check(task.manifest, selected):
+                raise get_dbt_error_class()(f"Comity: {problem}")
+        return original()
+
+    _patch_method(
+        import_module("dbt.task.runnable").GraphRunnableTask, "execute_with_hooks", check_and_execute
+    )
 
 
 def require_supported_dbt() -> None:
@@ -223,21 +283,12 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
             )
         return result
 
-    def run_test(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        node = arguments["test"]
-        try:
-            return original()
-        except Exception as exc:
-            reason = enforcer.explain_error(DbtModel(arguments["self"].adapter, node, {}), exc)
-            if not reason:
-                raise
-            # A withheld column can't be tested. The models are built correctly, so the run continues.
-            return _build_skipped_test_result(node, reason)
-
     _patch_method(
         import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
     )
-    _patch_method(import_module("dbt.task.test").TestRunner, "execute", run_test)
+    _patch_method(
+        import_module("dbt.task.test").TestRunner, "execute", functools.partial(_run_test, enforcer)
+    )
     _patch_method(run.ModelRunner, "_execute_model", build_model)
     _patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     _patch_method(run.MicrobatchModelRunner, "execute", build_batches)
@@ -254,6 +305,22 @@ def _prepare_build(enforcer: ModelEnforcer, model: DbtModel, arguments: Mapping[
         with suppress(Exception):
             arguments["self"].adapter.post_model_hook(arguments["context_config"], arguments["hook_ctx"])
         raise
+
+
+def _run_test(enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+    """Run a dbt test, or skip it with a warning if it reads a withheld column, so that the run continues."""
+    adapter = arguments["self"].adapter
+    test = DbtModel(adapter, arguments["test"], {})
+    if not (reason := enforcer.explain_untestable_column(test)):
+        try:
+            return original()
+        except Exception as exc:
+            if not (reason := enforcer.explain_error(test, exc)):
+                raise
+    adapter.connections.rollback_if_open()
+    if not test.is_unit_test and (outcome := test.drop_stored_failures()):
+        reason += f". An earlier run stored this test's failures in {test.name}. {outcome}"
+    return _build_skipped_test_result(arguments["test"], reason)
 
 
 def _build_skipped_test_result(node: Any, reason: str) -> Any:

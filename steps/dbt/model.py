@@ -6,29 +6,35 @@ This module uses dbt's private APIs, which `steps/dbt/internals.py` checks befor
 from __future__ import annotations
 
 import functools
-import re
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import Any, Final
 
 from comity.node.client.step_schemas import DatasetLocation
+from comity.node.client.stored_data_schemas import Relation
 from comity.node.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
 from comity.node.sql_tracing.dbt_support import (
     COLUMN_SETTINGS,
     POSTGRESQL_NAME_BYTES_MAX,
+    STANDARD_MATERIALIZATIONS,
+    STORED_QUERY_MATERIALIZATIONS,
     ModelSettings,
     has_this_reference,
 )
 from comity.node.sql_tracing.selected_columns import find_names_read_with_table
 from comity.steps.dbt.adapters import BigQueryEngine, ClickHouseEngine, RemoteEngine, create_dbt_engine
 from comity.steps.dbt.plain_sql import PlainSql
+from comity.steps.dbt.relations import build_name_pattern, identify_relation, iter_read_relations
 from comity.steps.engines.engine_base import ASCII_LOWERCASE_TABLE, HAS_ROW_SECURITY, Engine
 from comity.steps.storage.dataset_names import build_table_dataset_name
 
 _WITHHELD_SUFFIX: Final = "__comity_withheld"
 
+_HUDI_COLUMNS: Final = frozenset(
+    f"_hoodie_{name}" for name in ("commit_time", "commit_seqno", "record_key", "partition_path", "file_name")
+)
 _GRANTEES_SQL: Final = """
 select distinct case grantee when 0 then 'public' else grantee::regrole::text end
 from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
@@ -53,13 +59,16 @@ class DbtModel:
         self._node = node
         self._context = context
         self.id: str = node.unique_id
+        self.has_run_pre_hooks, self._are_hooks_postponed = False, False
 
     @functools.cached_property
     def settings(self) -> ModelSettings:
         is_target = self.dialect == "clickhouse" and bool(
             getattr(self.get_relation(), "mvs_pointing_to_it", None)
         )
-        return ModelSettings(self.dialect, self.kind, self._node.config, is_view_target=is_target)
+        return ModelSettings(
+            self.dialect, self.kind, self._node.config, is_view_target=is_target, raw_code=self._node.raw_code
+        )
 
     @functools.cached_property
     def build_settings(self) -> ModelSettings:
@@ -221,17 +230,19 @@ class DbtModel:
     @property
     def reads_itself(self) -> bool:
         """Whether the model's query references the model's own table."""
-        return bool(self._own_name_pattern.search(str(getattr(self._node, "compiled_code", ""))))
-
-    @property
-    def _own_name_pattern(self) -> re.Pattern[str]:
-        # Require word boundaries, because an unquoted name may be part of a longer name.
-        return re.compile(rf"(?<!\w){re.escape(self.name)}(?!\w)")
+        return bool(build_name_pattern(self.name).search(str(getattr(self._node, "compiled_code", ""))))
 
     @property
     def parents(self) -> list[str]:
         """The unique IDs of the dbt nodes that the model depends on. A seed depends only on macros."""
         return list(getattr(self._node.depends_on, "nodes", ()))
+
+    @functools.cached_property
+    def relation(self) -> Relation:
+        return identify_relation(self._adapter, self._node)
+
+    def iter_read_relations(self, manifest: Any) -> Iterator[tuple[str, Relation, bool]]:
+        return iter_read_relations(self._adapter, manifest, self._node)
 
     @property
     def is_unit_test(self) -> bool:
@@ -263,10 +274,10 @@ class DbtModel:
             or any("column_mask" in column.extra for column in self._node.columns.values())
         )
 
-    def will_refresh_materialized_view(self) -> bool:
-        """Check whether this dbt run will only refresh an existing materialized view, ignoring the model's query."""
-        return self._node.config.materialized == "materialized_view" and self._will_reuse_relation(
-            "materialized_view"
+    def will_keep_stored_query(self) -> bool:
+        """Check whether dbt will only refresh an existing materialized view or dynamic table, ignoring the query."""
+        return self.materialized in STORED_QUERY_MATERIALIZATIONS and self._will_reuse_relation(
+            self.materialized
         )
 
     def _will_reuse_relation(self, kind: str) -> bool:
@@ -278,14 +289,33 @@ class DbtModel:
         return self.materialized == "snapshot" or not self._context["should_full_refresh"]()
 
     @property
-    def snapshot_meta_columns(self) -> set[str]:
-        """The case-folded names of the columns that dbt automatically adds to a snapshot."""
-        if self.kind != "snapshot":
-            return set()
-        names = self._extract_identifiers(self._node.config.snapshot_table_column_names)
-        # Athena's snapshots also store a copy of each part of a composite key.
-        copies = len(self.key_columns) if self.dialect == "athena" else 0
-        return names | {f"dbt_unique_key_{number + 1}" for number in range(copies)}
+    def bookkeeping_columns(self) -> set[str]:
+        """The case-folded names of the columns that dbt or its adapter adds to a snapshot or a Hudi table.
+
+        They contain only times, file names, and copies of key columns, which a permit never withholds.
+        """
+        names = set(_HUDI_COLUMNS if self._node.config.get("file_format") == "hudi" else ())
+        if self.kind == "snapshot":
+            names |= self._extract_identifiers(self._node.config.snapshot_table_column_names)
+            # Athena and Spark also store a copy of each part of a composite key.
+            key: Any = self._node.config.unique_key
+            if self.dialect in ("athena", "spark", "databricks") and not isinstance(key, str):
+                names |= {f"dbt_unique_key_{number + 1}" for number in range(len(key))}
+        return names
+
+    def describe_from_catalog_if_needed(self) -> None:
+        """Make the engine use the catalog's columns for a relation that rejects `select *`, such as a metric view."""
+        if isinstance(self.engine, RemoteEngine) and self.materialized not in STANDARD_MATERIALIZATIONS:
+            try:
+                self.engine.get_column_types(self.stored_rows)
+            except Exception:
+                if not (
+                    columns := self._adapter.get_columns_in_relation(
+                        self.get_relation() or self._relation_name
+                    )
+                ):
+                    raise
+                self.engine.column_cache[self.stored_rows] = {column.name: column.dtype for column in columns}
 
     def list_static_columns(self) -> list[str]:
         """Return the columns in a seed's file, or the columns that the project declares for a Python model."""
@@ -316,14 +346,15 @@ class DbtModel:
         columns = set(map(self.engine.fold_case, names))
         return columns if self.has_contract else columns & required
 
-    def find_self_referenced_column(self, withheld: Iterable[str]) -> str:
+    def find_self_referenced_column(self, withheld: Iterable[str], *, is_replaced: bool = False) -> str:
         """Return the first withheld column that a model's query reads from its own existing table (`{{ this }}`).
 
-        Return an empty string if the query doesn't need any withheld column from that table.
+        Return an empty string if the query doesn't need any withheld column from that table. With `is_replaced`, the
+        columns are masked instead, so a query that returns or compares whole rows needs them too.
         """
         if not self.reads_itself or not self.will_add_to_existing_table():
             return ""
-        sql = self._own_name_pattern.sub("comity_own", self.sql)
+        sql = build_name_pattern(self.name).sub("comity_own", self.sql)
         names = {
             self.engine.fold_case(name): self.engine.quote_identifier(name)
             for name in self.engine.get_column_types(self.stored_rows)
@@ -331,7 +362,12 @@ class DbtModel:
         if self.is_metered:
             # Trying the query without each column would cost round trips, and some warehouses compare any two types.
             read = find_names_read_with_table(sql, self.dialect, "comity_own")
-            return next((name for name in withheld if read is None or name.casefold() in read), "")
+            needed = (
+                name
+                for name in withheld
+                if read is None or name.casefold() in read or (is_replaced and "*" in read)
+            )
+            return next(needed, "")
         row = "struct(1)" if self.dialect == "spark" else "row(1)"
         for name in withheld:
             others = [quoted for folded, quoted in names.items() if folded != self.engine.fold_case(name)]
@@ -350,9 +386,30 @@ class DbtModel:
     def has_pre_hooks(self) -> bool:
         return bool(self._node.config.get("pre_hook"))
 
+    @property
+    def has_post_hooks(self) -> bool:
+        return bool(self._node.config.get("post_hook"))
+
+    @contextmanager
+    def try_without_pre_hooks(self) -> Generator[bool]:
+        """Keep the block from running the pre-hooks, and yield whether the model's query is valid without them."""
+        self._are_hooks_postponed, is_valid = True, True
+        if self.kind in ("sql", "snapshot") and not self.has_header:
+            try:
+                self.engine.get_column_types(self.subquery)
+            except Exception:  # noqa: BLE001  # each driver has its own exceptions
+                is_valid = False
+                if self.dialect in ("postgres", "redshift"):
+                    self._adapter.connections.get_thread_connection().handle.rollback()
+        try:
+            yield is_valid
+        finally:
+            self._are_hooks_postponed = False
+
     def run_pre_hooks(self) -> None:
         """Run the model's pre-hooks now, because its query may depend on them, and keep dbt from running them again."""
-        if hooks := self._context["pre_hooks"]:
+        if (hooks := self._context["pre_hooks"]) and not self._are_hooks_postponed:
+            self.has_run_pre_hooks = True
             # The other adapters mostly ignore hooks that have `transaction: false`, so leave those to dbt.
             passes = (
                 (False, True)
@@ -410,12 +467,12 @@ class DbtModel:
         """The name of the hidden column that identifies a row."""
         return "ctid" if self.dialect == "postgres" else "rowid"
 
-    def drop_relation(self) -> str:
+    def drop_relation(self, relation: Any = None) -> str:
         """Drop the model's table or view, and return a sentence that reports the outcome."""
         connections = self._adapter.connections
         # dbt's cache can still have the type that the relation had before the build.
         kind = "table" if self.is_incremental_or_snapshot or self.kind == "seed" else self.materialized
-        relation = self.get_relation() or self._relation_name
+        relation = relation or self.get_relation() or self._relation_name
         relation = relation.incorporate(type=kind) if kind in ("table", "view") else relation
         try:
             if not connections.get_thread_connection().transaction_open:
@@ -424,7 +481,30 @@ class DbtModel:
             connections.commit()
         except Exception as exc:  # noqa: BLE001  # some adapters drop tables through a cloud API
             return f"Comity could not drop {self.name}, so it is still readable. Drop it now. The error was: {exc}"
-        return f"The {'view' if 'view' in str(relation.type) else 'table'} was dropped."
+        outcome = f"The {'view' if 'view' in str(relation.type) else 'table'} was dropped."
+        if location := self.settings.find_external_location(self.alias):
+            return f"{outcome} Its external files may still contain the disallowed data. Delete {location}."
+        return outcome
+
+    def drop_stored_failures(self) -> str:
+        """Drop the table in which a test has stored failing rows, and report the outcome if there is such a table."""
+        # dbt's cache omits a table that dbt dropped in a transaction that was then rolled back.
+        for relation in self._adapter.list_relations_without_caching(
+            self._relation_name.without_identifier()
+        ):
+            if relation.identifier.casefold() == self.alias.casefold():
+                return self.drop_relation(relation)
+        return ""
+
+    def drop_columns(self, names: Iterable[str]) -> bool:
+        """Try to drop columns from the model's table, and return whether that worked."""
+        try:
+            for name in map(self.engine.quote_identifier, names):
+                self._adapter.execute(f"alter table {self.name} drop column {name}", auto_begin=True)
+                self._adapter.connections.commit()
+        except get_dbt_error_class():
+            return False
+        return True
 
     def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
         """Back up the model's table, then delete rows and clear columns in the original.

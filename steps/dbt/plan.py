@@ -3,16 +3,39 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from comity.node.client import CodedReason, PermittedOutput, SourceManifest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
+from comity.node.client.relation_schemas import InputRelation, RelationsResponse
 from comity.node.client.step_schemas import DatasetLocation
+from comity.node.client.stored_data_schemas import RelationBuild
+from comity.protocol.bodies.engine_media_types import has_scan_parameters
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.governed_assets import GovernedAssets
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+
+
+@dataclass(frozen=True, slots=True)
+class DbtGuard:
+    """What a dbt command without a permit needs in order to refuse protected models. See `steps/dbt/guard.py`.
+
+    Attributes:
+        assets: The asset names of each model that the Dagster project defines, keyed by dbt's unique ID.
+        outputs: The step's own assets, which the node has allowed to run.
+        is_required: Whether the dbt project is known to have protected models, so that dbt must not run unguarded.
+    """
+
+    assets: dict[str, list[str]]
+    outputs: list[str]
+    governed: GovernedAssets
+    relations: RelationsResponse
+    is_required: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +56,11 @@ class DbtPlan:
         stopped: The exports whose allowlist has only columns with personal data, keyed by unique ID. These exports have
             no permit, and make the run fail.
         with_lost_rows: The unique IDs of the models whose existing rows may have classes that a node restore lost.
+        relations: What the node remembers about earlier builds.
+        inputs: Where each partition of the step's input models was built, keyed by unique ID.
+        defined_assets: The names of all dbt assets in the Dagster project.
+        is_preview: Whether the step runs in a preview, which may read production's relations.
+        guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
     """
 
     models: dict[str, PermittedOutput]
@@ -44,6 +72,11 @@ class DbtPlan:
     in_audit_mode: bool = False
     stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     with_lost_rows: list[str] = field(default_factory=list[str])
+    relations: RelationsResponse = field(default_factory=RelationsResponse)
+    inputs: dict[str, list[InputRelation]] = field(default_factory=dict[str, list[InputRelation]])
+    defined_assets: list[str] = field(default_factory=list[str])
+    is_preview: bool = False
+    guard: DbtGuard | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +97,8 @@ class ModelResult:
         keeps_rows: Whether dbt added to an existing table.
         warnings: Messages for the run's log.
         returned: For an export, the columns of its query before the permit was applied.
+        build: The relation and its protections, for the node to remember.
+        failure_tables: The tables in which the model's tests store the rows that fail.
     """
 
     model: str
@@ -81,6 +116,33 @@ class ModelResult:
     keeps_rows: bool = False
     warnings: list[str] = field(default_factory=list[str])
     returned: ReturnedColumns | None = None
+    build: RelationBuild | None = None
+    failure_tables: list[str] = field(default_factory=list[str])
+
+    @staticmethod
+    def from_content(model: str, content: MeasuredVersion) -> ModelResult:
+        fields = (
+            content.digest,
+            content.size,
+            content.media_type,
+            content.rows,
+            list(content.columns),
+            content.bound_by,
+        )
+        return ModelResult(model, *fields, [], 0)
+
+    def get_content(self, partition: str) -> MeasuredVersion:
+        """Return the digest, row count, and columns to record for a partition of the model.
+
+        A model's table contains all of its partitions, so an individual partition gets no digest or row count.
+        """
+        bound_by: Any = self.bound_by
+        content = MeasuredVersion(self.digest, self.size, self.media_type, self.rows, bound_by=bound_by)
+        if partition:
+            content = replace(
+                UNBOUND, media_type=self.media_type if has_scan_parameters(self.media_type) else ""
+            )
+        return replace(content, columns=tuple(self.columns), dataset=self.dataset, build=self.build)
 
 
 def open_private(path: str, flags: int) -> int:

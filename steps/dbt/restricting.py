@@ -17,6 +17,8 @@ from comity.node.sql_tracing.dbt_dialects import DIALECTS, ColumnKind
 from comity.node.sql_tracing.dbt_support import (
     COUNT,
     GROUP,
+    STORED_QUERY_MATERIALIZATIONS,
+    explain_own_column,
     explain_unrestrictable_model,
     explain_unsupported_column,
     explain_unsupported_obligation,
@@ -45,6 +47,7 @@ from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     NOT_ENFORCEABLE,
     has_value_obligations,
+    needs_pii_scan,
     needs_restricting_engine,
     parse_count_obligations,
     validate_obligations,
@@ -60,10 +63,11 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ModelWithholding:
-    """The columns and the number of rows that a permit withheld from a dbt model."""
+    """The columns and the number of rows that a permit withheld from a dbt model, and all of its query's columns."""
 
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
+    query_columns: set[str] = field(default_factory=set[str])
 
 
 def restrict_model_query(
@@ -74,49 +78,71 @@ def restrict_model_query(
     Raises:
         `UnwritableError`: if the model can't be restricted, or the permit allows none of its data.
     """
+    withholding, placeholders = plan_model_restriction(model, permitted, self_test or SelfTest())
+    withheld, engine, names = withholding.columns, model.engine, sorted(withholding.query_columns)
+    if not withheld and not permitted.obligations:
+        if needs_explicit_columns(model, permitted):
+            model.sql, _ = _build_plain_query(model, permitted, ())
+        return withholding
+    build_query = _build_temp_table_query if uses_python_functions(model, permitted) else _build_plain_query
+    try:
+        with engine.translate_errors("The model's query failed", hide_values=bool(permitted.obligations)):
+            model.sql, removed = build_query(model, permitted, placeholders)
+            require_constraints_met(model, names, withheld, find_replaced_columns(names, permitted))
+    except EngineUnavailableError:
+        raise
+    except EngineFailedError as exc:
+        raise build_unwritable_error(NOT_ENFORCEABLE, str(exc)) from None
+    return replace(withholding, rows=removed)
+
+
+def plan_model_restriction(
+    model: DbtModel, permitted: PermittedOutput, self_test: SelfTest
+) -> tuple[ModelWithholding, list[str]]:
+    """Return the columns to withhold from a model, and those among them that must remain as nulls. No rows are read.
+
+    Raises:
+        `UnwritableError`: if the model's settings or columns rule out the permit.
+    """
     if model.kind in ("seed", "python"):
         _require_unrestricted_model(model, permitted)
-        return ModelWithholding()
+        return ModelWithholding(), []
     require_supported_permit(model, permitted)
     model.run_pre_hooks()
     engine = model.engine
     types = engine.get_column_types(model.subquery)
     withheld = set(list_withheld_columns(engine, types, permitted))
+    withholding = ModelWithholding(withheld, query_columns=set(types))
     if not withheld and not permitted.obligations:
-        if (
-            model.is_listed
-            and model.materialized == "view"
-            and (permitted.columns or permitted.withheld_keys)
-        ):
-            # Some warehouses expand `*` each time a view is read, which would expose columns that are added later.
-            model.sql, _ = _build_plain_query(model, permitted, ())
-        return ModelWithholding()
+        return withholding, []
     if withheld:
         _refuse_if(explain_unrestrictable_model(model.settings, f"does not allow column {min(withheld)!r}"))
     if keys := sorted(name for name in withheld if engine.fold_case(name) in model.key_columns):
         _refuse_if(explain_withheld_key(keys[0]))
     if needed := model.find_self_referenced_column(sorted(withheld)):
-        raise build_unwritable_error(
-            NOT_ENFORCEABLE,
-            f"The permit withholds column {needed!r}, which the model's query reads from its own table."
-            " Read another column, or apply the rule to a downstream model.",
-        )
+        _refuse_if(explain_own_column(needed, "withholds"))
+    replaced = sorted(find_replaced_columns(types, permitted) - withheld)
+    if needed := model.find_self_referenced_column(replaced, is_replaced=True):
+        _refuse_if(explain_own_column(needed, "replaces the values in"))
     _require_checkable_counts(model, types, withheld, permitted)
     required = model.get_required_columns(types)
     placeholders = [name for name in withheld if engine.fold_case(name) in required]
     if model.is_metered:
         _require_supported_types(model, types, permitted, placeholders)
-    _require_tested_operations(model, types, permitted, self_test or SelfTest())
-    build_query = _build_temp_table_query if uses_python_functions(model, permitted) else _build_plain_query
-    try:
-        with engine.translate_errors("The model's query failed", hide_values=bool(permitted.obligations)):
-            model.sql, removed = build_query(model, permitted, placeholders)
-            require_constraints_met(model, list(types), withheld, find_replaced_columns(types, permitted))
-    except EngineUnavailableError:
-        raise
-    except EngineFailedError as exc:
-        raise build_unwritable_error(NOT_ENFORCEABLE, str(exc)) from None
-    return ModelWithholding(withheld, removed)
+    _require_tested_operations(model, types, permitted, self_test)
+    return withholding, placeholders
+
+
+def needs_explicit_columns(model: DbtModel, permitted: PermittedOutput) -> bool:
+    """Check whether a model's query must list its columns even if nothing is withheld.
+
+    Some warehouses expand `*` whenever a view is read or a dynamic table refreshes, which would expose new columns.
+    """
+    is_stored = model.materialized == "view" or (
+        model.is_metered and model.materialized in STORED_QUERY_MATERIALIZATIONS
+    )
+    is_limited = bool(permitted.columns or permitted.withheld_keys) or needs_pii_scan(permitted)
+    return is_stored and is_limited and model.is_listed and model.kind == "sql"
 
 
 def uses_python_functions(model: DbtModel, permitted: PermittedOutput) -> bool:

@@ -5,7 +5,7 @@ On a warehouse that may bill for queries, Comity reads the rows of only exports 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from comity.node.client import PermittedOutput
@@ -14,11 +14,15 @@ from comity.protocol.bodies.engine_media_types import (
     VIEW_SUFFIX,
     build_engine_media_type,
     format_scans_parameter,
+    is_engine_table,
 )
 from comity.steps.dbt.built_relation import BuiltRelation
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
+from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import has_text_to_scan
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
@@ -74,6 +78,8 @@ def measure_model(
             rows=relation.count_rows() if is_counted else 0,
             columns=tuple(relation.names),
         )
+    if relation.rows == "older" and is_engine_table(content.media_type):
+        content = replace(content, media_type=build_engine_media_type(engine.dialect, is_applied=False))
     parameters = ""
     if model.is_metered:
         is_searched = has_text_to_scan(engine, relation.source, permitted)
@@ -81,3 +87,20 @@ def measure_model(
     if model.materialized.endswith("view") and (is_restricted or needs_pii_scan(permitted)):
         parameters += VIEW_SUFFIX
     return replace(content, media_type=content.media_type + parameters)
+
+
+def describe_content(
+    model: DbtModel,
+    content: MeasuredVersion,
+    permitted: PermittedOutput,
+    withheld: Collection[str] = (),
+    definition: str = "",
+) -> ModelResult:
+    """Report a checked model's content and location. `definition` is as in `RelationBuild`."""
+    return replace(
+        ModelResult.from_content(model.id, content),
+        columns=list(find_allowed_columns(content.columns, permitted, model.engine.fold_case).values()),
+        columns_withheld=sorted(withheld),
+        dataset=model.dataset,
+        build=describe_build(model.relation, model.id, permitted, [*content.columns, *withheld], definition),
+    )

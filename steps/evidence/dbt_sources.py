@@ -244,6 +244,11 @@ class DbtSources:
             )
 
 
+def read_project_name(root: Path) -> str:
+    """Return the name of the dbt project in `root`, raising `OSError` or `ValueError` if it can't be read."""
+    return str(_read_yaml(root / DBT_PROJECT_FILE).get("name"))
+
+
 def _iter_project_files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
     """Yield the kind, relative path, and configuration path of each file that dbt reads.
 

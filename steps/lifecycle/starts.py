@@ -330,6 +330,7 @@ class StartedOutput:
             else None,
             bound_by=measured.bound_by,
             dataset=measured.dataset,
+            build=measured.build,
             subjects=measured.index,
             seal=measured.seal,
             salted=measured.salted,

@@ -30,6 +30,7 @@ from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
+    from comity.node.client.stored_data_schemas import RelationBuild
     from comity.node.data_subjects.subject_index import SubjectSet
     from comity.protocol.exchange.sealing import SealedFileHeader
     from comity.steps.storage.declared_columns import DeclaredColumns
@@ -145,6 +146,8 @@ class MeasuredVersion:
     """
     is_view: bool = field(default=False, compare=False)
     """Whether the data is a database view, whose rows change with its sources."""
+    build: RelationBuild | None = field(default=None, compare=False)
+    """The value for the field of the same name in `MaterializationRequest`."""
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")

@@ -15,7 +15,6 @@ from openlineage.client.naming import dataset as official
 
 from api_calls import publish_automation_credential
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.dbt.plan import ModelResult
 from comity.steps.storage.dataset_names import build_file_dataset_name
@@ -132,7 +131,7 @@ def test_unsupported_path_has_no_dataset_name(path: str) -> None:
 def test_dbt_model_content_includes_dataset_location(partition: str) -> None:
     table = DatasetLocation("postgres://db:5432", "shop.main.a")
     assert (
-        get_model_content(
+        ModelResult.get_content(
             ModelResult("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition
         ).dataset
         == table

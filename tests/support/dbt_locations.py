@@ -11,6 +11,7 @@ from dagster_dbt import DbtCliResource, dbt_assets
 from dagster_dbt.core import dbt_cli_invocation, resource
 from dbt_common.tests import enable_test_caching
 
+from comity.steps.dbt import inspection_process
 from dbt_processes import DBT, DbtProcess, run_dbt
 
 UNREACHABLE_PROXY = "http://127.0.0.1:9"
@@ -26,6 +27,7 @@ def use_forked_dbt(monkeypatch: Any) -> None:
     enable_test_caching()
     fake_subprocess = SimpleNamespace(Popen=DbtProcess, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
     monkeypatch.setattr(dbt_cli_invocation, "subprocess", fake_subprocess)
+    monkeypatch.setattr(inspection_process, "subprocess", fake_subprocess)
     # A governed step must not start dbt to query its version.
     monkeypatch.delattr(resource, "check_output")
 

@@ -22,7 +22,15 @@ GOVERNED_DBT_COMMAND = [sys.executable, "-P", "-m", "comity.steps.dbt"]
 class DbtProcess(ComityProcess):
     """A forked dbt command, with the parts of `subprocess.Popen` that `dagster-dbt` uses. Stderr goes to stdout."""
 
-    def __init__(self, args: Sequence[str], *, env: Mapping[str, str], cwd: str | Path, **_: Any) -> None:
+    def __init__(
+        self,
+        args: Sequence[str],
+        *,
+        env: Mapping[str, str],
+        cwd: str | Path,
+        stdin: int | None = None,
+        **_: Any,
+    ) -> None:
         self.args = list(args)
         if Path(self.args[0]).name == "dbt":
             arguments = ["dbt", *self.args[1:]]
@@ -30,11 +38,15 @@ class DbtProcess(ComityProcess):
             assert self.args[: len(GOVERNED_DBT_COMMAND)] == GOVERNED_DBT_COMMAND, f"this is no dbt: {args}"
             arguments = ["held", *self.args[len(GOVERNED_DBT_COMMAND) :]]
         reads, writes = os.pipe()
+        requests, requests_writer = os.pipe() if stdin == subprocess.PIPE else (DEVNULL, None)
         program = Path(__file__).with_name("forking_dbt.py")
         super().__init__(
-            arguments, env, stdin=DEVNULL, stdout=writes, stderr=writes, folder=Path(cwd), program=program
+            arguments, env, stdin=requests, stdout=writes, stderr=writes, folder=Path(cwd), program=program
         )
         os.close(writes)
+        if requests_writer is not None:
+            os.close(requests)
+            self.stdin: Any = os.fdopen(requests_writer, "wb")
         self.stdout: Any = os.fdopen(reads, "rb")
 
 

@@ -46,12 +46,20 @@ class GovernedRun:
         warehouse: DbtWarehouse | None = None,
         values: PermitValues | None = None,
         with_lost_rows: tuple[str, ...] = (),
+        **fields: Any,
     ) -> None:
         plan, results = project / "plan.json", project / "results.jsonl"
         results.unlink(missing_ok=True)
         write_plan(
             plan,
-            DbtPlan(dict(models), list(left_out), str(results), values, with_lost_rows=list(with_lost_rows)),
+            DbtPlan(
+                dict(models),
+                list(left_out),
+                str(results),
+                values,
+                with_lost_rows=list(with_lost_rows),
+                **fields,
+            ),
         )
         arguments = (*arguments, "--log-format", "json", "--debug")
         if warehouse:

@@ -131,6 +131,11 @@ def list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
     return assets
 
 
+def list_input_assets(core: CoalitionCore, intent: bytes) -> set[str]:
+    """Return the IDs of the assets that a permitted step may read."""
+    return {version.body.asset for _, version, _ in _iter_inputs(list_step_permits(core, intent))}
+
+
 def _iter_inputs(permits: Sequence[CoalitionPermit]) -> Iterator[tuple[CoalitionCore, Version, bytes]]:
     """Yield each input version of a step once, with the coalition that has it and the step's intent there."""
     intents, seen = {permit.core: permit.intent.id for permit in permits}, set[tuple[str, str]]()

@@ -121,6 +121,7 @@ BRIDGE = [
     ("POST", "/v1/agent-calls"),
     ("POST", "/v1/inspections"),
     ("POST", "/v1/latest-records"),
+    ("POST", "/v1/relations"),
     ("POST", "/v1/adoption-plans"),
     ("POST", "/v1/subject-keys"),
     ("POST", "/v1/values"),

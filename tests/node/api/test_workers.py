@@ -198,7 +198,7 @@ UNBOUNDED = {
 }
 """Every worker may read what policy covers, what partners publish, and the results and old versions of its assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
-OF_STORED_DATA = {"/v1/latest-records", "/v1/adoption-plans"}
+OF_STORED_DATA = {"/v1/latest-records", "/v1/adoption-plans", "/v1/relations"}
 
 
 async def test_every_route_enforces_worker_token_scope(place: Path) -> None:

@@ -9,7 +9,6 @@ import sqlglot
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.node.client import CodedReason
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.sql_tracing.dbt_dialects import DIALECTS
@@ -205,7 +204,7 @@ def test_pii_scan_that_fails_its_self_test_is_reported_as_skipped():
 @pytest.mark.parametrize("parameter", ["; view=when-built", "; scans=none"])
 def test_record_of_a_partition_states_how_the_model_was_scanned(parameter):
     built = ModelResult("model", "", 0, f"table{parameter}", 5, ["a"], "nothing", [], 0)
-    content = get_model_content(built, "2026-01-01")
+    content = ModelResult.get_content(built, "2026-01-01")
     assert (content.media_type, content.rows) == (built.media_type, 0)
 
 

@@ -12,15 +12,18 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import dbt_projects
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
+from comity.node.client.relation_schemas import RelationsResponse, RelationWrite
 from comity.node.client.step_schemas import ClassifiedColumnKeys
 from comity.node.data_subjects.subject_index import hash_subject
 from comity.steps.dbt.adapters import build_cast
+from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan
 from comity.steps.engines.lost_classes import compute_column_key_hex
 from dbt_projects import GovernedRun, write_project
@@ -124,6 +127,29 @@ class Project:
         tables = self.warehouse.read_schema(self.schema)
         return {name: sorted(tuple(row.values()) for row in rows) for name, rows in tables.items()}
 
+    def inspect(self, *requests):
+        """Return the responses of a dbt process that inspects the project's tables."""
+        (self.folder / "requests").write_bytes(
+            b"".join(msgspec.json.encode(each) + b"\n" for each in requests)
+        )
+        command = [
+            str(self.warehouse.python),
+            "-P",
+            "-m",
+            "comity.steps.dbt",
+            INSPECT_COMMAND,
+            "run-operation",
+            "any",
+        ]
+        output = self.warehouse.run(["sh", "-c", '"$@" <requests', "sh", *command], self.folder).stdout
+        lines = [
+            line.removeprefix(RESPONSE_PREFIX)
+            for line in output.splitlines()
+            if line.startswith(RESPONSE_PREFIX)
+        ]
+        assert (len(lines), MARK.encode() in output) == (len(requests), False), output.decode()
+        return [msgspec.json.decode(line, type=TableResponse) for line in lines]
+
     def read_log(self):
         return self.warehouse.read_query_log()[self.log_start :]
 
@@ -165,7 +191,7 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
         "again": (model("table", "select * from {{ ref('as_table') }}"), permit("id born", YEAR)),
         "as_view": (model("view"), permit("id email born", MASK, oblige("coarser", "born", to="month"))),
         "appended": (model("incremental"), masked),
-        "newer": (model("incremental", newer), permit("id ward")),
+        "newer": (model("incremental", newer), permit("id ward email", MASK)),
         "grouped": (model("table"), permit("id", PREFIX, counts[0], oblige("min_group_rows", "zip", rows=2))),
     }
     expected = {
@@ -173,7 +199,7 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
         "again": [(1, 1984), (2, 1990)],
         "as_view": [(row[0], HIDDEN, row[5][:7]) for row in PEOPLE],
         "appended": sorted((row[0], HIDDEN) for row in PEOPLE * 2),
-        "newer": [row[:2] for row in PEOPLE],
+        "newer": [(*row[:2], HIDDEN) for row in PEOPLE],
         "grouped": [(1,), (2,), (3,), (4,)],
     }
     # The test catalogs of Trino and Spark can't update rows.
@@ -205,6 +231,23 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
         assert table.media_type.endswith(f"; scans=count+pii{'+hash' if adapter == 'snowflake' else ''}")
     assert built["as_view"].media_type.endswith("; view=when-built")
     assert (built["appended"].keeps_rows, table.keeps_rows) == (True, False)
+    assert_inspection_agrees(project, table)
+
+
+def assert_inspection_agrees(project, built):
+    """Check that an inspection accepts a built table, and rejects the unmasked source in its place."""
+    relation, masked = built.build.relation, export("id ward name email zip born visits refused", MASK)
+    source = replace(relation, schema="planted", identifier="people")
+    missing, unmasked, with_pii, measured = responses = project.inspect(
+        TableRequest("describe", built.model, replace(relation, identifier="absent")),
+        TableRequest("check", built.model, source, masked),
+        TableRequest("check", built.model, source, replace(masked, obligations=[])),
+        TableRequest("measure", built.model, permitted=masked),
+    )
+    assert [bool(each.error) for each in responses] == [True, False, False, False], responses
+    assert (missing.is_missing, unmasked.problem.code) == (True, "staged_values_not_permitted")
+    assert "5 email addresses" in with_pii.problem.message
+    assert (measured.relation, measured.content.digest, measured.content.rows) == (relation, built.digest, 2)
 
 
 def test_snapshot_records_changes_without_withheld_columns(warehouse, tmp_path):
@@ -225,6 +268,89 @@ def test_snapshot_records_changes_without_withheld_columns(warehouse, tmp_path):
     assert versions == [*unchanged, (5, "east", None, True), (5, "south", None, False)]
     assert (built["history"].rows, built["history"].keeps_rows) == (6, True)
     assert project.find_leaks() == []
+
+
+def test_refusals_come_before_pre_hooks_or_say_that_they_ran(warehouse, tmp_path):
+    if warehouse.adapter not in CI_ADAPTERS:
+        pytest.skip("the other engines' test catalogs can't all delete rows")
+    project = Project(warehouse, tmp_path, "hooks")
+    reloaded = model("incremental", pre_hook="delete from {{ this }} where id > 3", unique_key="id")
+    helper = "create table hooks.helper as select * from planted.people"
+    models = {
+        "old_rows": (reloaded, permit("id email", MASK)),
+        "unlisted": (reloaded, replace(permit(""), export=ExportTerms("unlisted"))),
+        "lost_key": (reloaded, permit("ward")),
+        "new_pii": (reloaded, export("id email")),
+        "needs_hook": (
+            model("incremental", "select * from hooks.helper", pre_hook=helper),
+            permit("id email", MASK),
+        ),
+    }
+    emails = {name: "email" if name == "old_rows" else "cast(null as text)" for name in models}
+    warehouse.execute(
+        "create schema hooks",
+        *(
+            f"create table hooks.{name} as select id, {email} as email from planted.people"
+            for name, email in emails.items()
+        ),
+    )
+
+    problems = list_problems(project.run(models))
+
+    assert {name: "pre-hooks" in text for name, text in problems.items()} == {
+        "old_rows": False, "unlisted": False, "lost_key": False, "new_pii": True,
+    }, problems  # fmt: skip
+    sizes = {name: len(rows) for name, rows in warehouse.read_schema("hooks").items()}
+    assert [sizes[name] for name in ("old_rows", "unlisted", "lost_key", "needs_hook")] == [5, 5, 5, 10]
+
+
+def test_tests_of_withheld_columns_are_skipped_and_their_stored_failures_dropped(warehouse, tmp_path):
+    project = Project(warehouse, tmp_path, "tested")
+    columns = [
+        {"name": "ward", "data_tests": ["not_null", "unique"]},
+        {"name": "id", "data_tests": ["unique"]},
+    ]
+    files = {"models/tests.yml": json.dumps({"models": [{"name": "visits", "columns": columns}]})}
+    if warehouse.adapter not in CI_ADAPTERS:
+        pytest.skip("the other engines need their own settings to store failures")
+    warehouse.execute(
+        "create schema tested_dbt_test__audit",
+        "create table tested_dbt_test__audit.unique_visits_ward as select name from planted.people",
+    )
+
+    # The setting keeps the withheld column as a placeholder, as a contract does.
+    project.run({"visits": (model("table", sorted_by="ward"), permit("id"))}, files=files)
+
+    statuses = {name.split(".")[2]: status for name, (status, _) in project.last.results.items()}
+    assert statuses == {
+        "visits": "success",
+        "not_null_visits_ward": "warn",
+        "unique_visits_ward": "warn",
+        "unique_visits_id": "pass",
+    }
+    assert warehouse.read_schema("tested_dbt_test__audit") == {}, "\n".join(
+        map(str, project.last.results.values())
+    )
+
+
+def test_changed_materialized_view_needs_a_full_refresh(warehouse, tmp_path):
+    if warehouse.adapter != "postgres":
+        pytest.skip("only the PostgreSQL server has materialized views")
+    project = Project(warehouse, tmp_path, "stored")
+    models = dict.fromkeys(
+        ("same", "changed", "same_unknown", "changed_unknown"), (model("materialized_view"), permit("id"))
+    )
+    first = project.run(models)
+    known = RelationsResponse(
+        writes=[RelationWrite("model", first[name].build) for name in ("same", "changed")]
+    )
+    models |= dict.fromkeys(
+        ("changed", "changed_unknown"), (model("materialized_view", f"{ROWS} where id = 1"), permit("id"))
+    )
+
+    assert list_problems(project.run(models, relations=known)).keys() == {"changed", "changed_unknown"}
+    assert list_problems(project.run(models, "--full-refresh", relations=known)) == {}
+    assert warehouse.execute("select * from stored.changed") == [[1]]
 
 
 def test_microbatch_model_is_masked_in_every_batch(warehouse, tmp_path):
@@ -293,7 +419,9 @@ def test_unsafe_models_are_refused_before_the_build(warehouse, tmp_path):
         nulled = permit("id extra", oblige("fixed", "extra"))
         cases["null_array"] = model("table", select(array)), nulled, "would have to contain only nulls"
     if adapter not in LOCAL:
-        itself = ROWS + "{% if is_incremental() %} where id not in (select id from {{ this }}) {% endif %}"
+        itself = (
+            ROWS + "{% if is_incremental() %} where email not in (select email from {{ this }}) {% endif %}"
+        )
         cases |= {
             "flagged_merge": (model("incremental"), permit("id", FLAG), "opted out"),
             "hidden_count": (
@@ -352,7 +480,16 @@ def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, tmp_path):
 def test_readers_lose_rows_that_a_hook_adds(warehouse, tmp_path):
     project = Project(warehouse, tmp_path, "hooked")
     hook = "insert into {{ this }} select id, email from planted.people"
-    built = project.run({"leaky": (model("table", post_hook=hook), permit("id email", MASK))})
+    models = {"leaky": (model("table", post_hook=hook), permit("id email", MASK))}
+    if warehouse.adapter == "snowflake":
+        hooks = ["alter table {{ this }} add column extra int", "update {{ this }} set extra = 1"]
+        models["history"] = model("incremental", post_hook=hooks), permit("id")
+    built = project.run(models)
+    if warehouse.adapter == "snowflake":
+        # A column that the query didn't produce costs no rows.
+        assert built["history"].problem.code == "staged_column_not_permitted"
+        assert project.read()["history"] == [row[:1] for row in PEOPLE]
+        warehouse.execute("drop table hooked.history")
     assert built["leaky"].problem.code == "staged_values_not_permitted"
     if warehouse.adapter in LOCAL:
         assert project.read()["leaky"] == []

@@ -1,0 +1,189 @@
+"""Inspects the live tables of the dbt models that a Python step uploads, or may read from an unrecorded relation.
+
+An upload step returns no table, so it relies entirely on its inputs. Their records can't show that a plain `dbt build`
+has replaced a table since, or that the step reads the table of another dbt target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+
+import dagster as dg
+
+from comity.dagster_bridge.gate.dbt_models import fetch_step_relations
+from comity.dagster_bridge.gate.hashed_deps import list_uploaded_inputs
+from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
+from comity.dagster_bridge.introspection.dbt_tables import DbtTables, LiveTable, get_manifest_relation
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.node.client import CodedReason, NodeError
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest
+from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
+from comity.steps.dbt.relation_rules import RELATION_MISMATCH, describe_other_relation
+from comity.steps.enforcement.existing_data import check_provable_obligations
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.engines.engine_base import EngineFailedError
+from comity.steps.lifecycle.errors import ReadRefused
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
+from comity.steps.tables.formats import UnwritableError, as_sentence
+
+
+def verify_dbt_inputs(
+    step: StepLifecycle,
+    context: StepExecutionContext,
+    definitions: dg.Definitions,
+    keys: Sequence[dg.AssetKey],
+) -> None:
+    """Inspect the dbt models among a step's governed inputs, where the step's safety depends on their tables.
+
+    Raises:
+        `ReadRefused`: if a table violates its permit, differs from its record, or isn't the one that was recorded.
+    """
+    with ExitStack() as stack:
+        tables, uploaded = DbtTables(definitions, stack, context), list_uploaded_inputs(step, context, keys)
+        models = {tables.assets[key].name: tables.assets[key] for key in keys if key in tables.assets}
+        inspection = _InputInspection(step, tables, context.log)
+        names = [
+            PartitionName(spec.asset, spec.partition) for spec in step.request.inputs if spec.asset in models
+        ]
+        for recorded in inspection.fetch_inputs(names):
+            asset, relation = models[recorded.asset], recorded.relation
+            if recorded.digest and (recorded.asset, recorded.partition) in step.reads:
+                continue
+            is_suspect = relation is not None and not recorded.can_describe(
+                get_manifest_relation(asset, relation.warehouse)
+            )
+            if asset.spec.key in uploaded or is_suspect:
+                inspection.inspect_input(asset, recorded)
+
+
+@dataclass
+class _InputInspection:
+    step: StepLifecycle
+    tables: DbtTables
+    log: dg.DagsterLogManager
+    warnings: set[str] = field(default_factory=set[str])
+    visited: set[dg.AssetKey] = field(default_factory=set[dg.AssetKey])
+
+    def fetch_inputs(self, names: Collection[PartitionName]) -> list[InputRelation]:
+        return fetch_step_relations(self.step, RelationsRequest(inputs=list(names), with_permits=True)).inputs
+
+    def inspect_input(self, asset: DbtAsset, recorded: InputRelation) -> None:
+        """Check every table of an input that the step may read, and count a matching hash as a verified read."""
+        own = self.tables.open_table(asset)
+        if self._inspect_model(asset, recorded) and own.content.digest == recorded.digest:
+            self.step.read_input(
+                ProjectStoreInput(asset.name, lambda _: (own.content, UNREAD)), recorded.partition
+            )
+
+    def _inspect_model(self, asset: DbtAsset, recorded: InputRelation) -> bool:
+        """Check a model's tables, and return whether a hash proved the one for the step's dbt target."""
+        own, built = self.tables.open_table(asset), recorded.relation
+        # If dbt didn't start, only the names can be compared.
+        named = get_manifest_relation(asset, own.relation.warehouse or (built.warehouse if built else ""))
+        tables = [
+            table for table in self.tables.open_tables(asset, [named, built]) if table.relation.warehouse
+        ] or [own]
+        existing = [table for table in tables if not table.description.is_missing]
+        if all(table.description.error for table in tables):
+            existing = tables
+        proven = [table for table in existing if self._inspect_table(table, recorded)]
+        if len(proven) < len(existing) and recorded.has_restrictions:
+            self._inspect_parents(asset)
+        return own in proven
+
+    def _inspect_parents(self, asset: DbtAsset) -> None:
+        """Check the upstream models whose masks and filters an unhashed model relies on."""
+        keys = {dependency.asset_key for dependency in asset.spec.deps} - self.visited
+        self.visited |= keys
+        parents = {
+            self.tables.assets[key].name: self.tables.assets[key] for key in keys & self.tables.assets.keys()
+        }
+        for recorded in self.fetch_inputs([PartitionName(name) for name in sorted(parents)]):
+            if recorded.has_restrictions:
+                self._inspect_model(parents[recorded.asset], recorded)
+
+    def _inspect_table(self, table: LiveTable, recorded: InputRelation) -> bool:
+        """Check one table, and return whether a hash shows that it is exactly what a governed build wrote."""
+        earlier, is_described = (
+            recorded.find_earlier_build(table.relation),
+            recorded.can_describe(table.relation),
+        )
+        digests = {recorded.digest, earlier.digest if earlier and earlier.is_equivalent else ""} - {""}
+        try:
+            if table.description.error:
+                raise EngineFailedError(table.description.error)  # handled like a later failure
+            is_match = bool(digests) and table.content.digest in digests
+            unchecked = [] if is_match else self._check_rows(table, recorded)
+        except EngineFailedError as exc:
+            if not is_described:
+                raise self._build_mismatch(table, recorded, f"can't be checked. {as_sentence(exc)}") from None
+            self._warn(
+                f"Could not check {table.relation.name}, so {recorded.asset} is read unverified. {exc}"
+            )
+            return False
+        if not is_match and not is_described and (unchecked or recorded.has_restrictions or earlier):
+            raise self._build_mismatch(table, recorded, "has no equivalent record.")
+        if not is_match and digests and is_described and table.description.is_table:
+            raise self._report(
+                recorded, "changed", f"The content hash of {table.relation.name} differs from its record."
+            )
+        if recorded.is_elsewhere(table.relation):
+            self._warn(
+                f"{describe_other_relation(recorded, table.relation)} The second table passed its check."
+            )
+        if unchecked:
+            self._warn(
+                f"No content hash verifies {table.relation.name}, and its rows can't prove {', '.join(unchecked)}."
+            )
+        return is_match
+
+    def _check_rows(self, table: LiveTable, recorded: InputRelation) -> list[str]:
+        """Check a table against the permits of an input's record, and describe whatever its rows can't prove."""
+        unchecked = [] if recorded.permits else ["its permit, which the node no longer stores"]
+        for permitted in map(self.step.exports.apply_local_settings, recorded.permits):
+            try:
+                unchecked += check_provable_obligations(table.check, permitted)
+            except UnwritableError as exc:
+                if exc.cause.code != NOT_ENFORCEABLE:
+                    raise self._report(recorded, "violates", exc.problem, table) from None
+                unchecked.append(f"its permit ({exc.problem})")
+        return unchecked
+
+    def _report(
+        self, recorded: InputRelation, status: InspectionStatus, reason: str, table: LiveTable | None = None
+    ) -> ReadRefused:
+        """Have the node display a failed inspection, and return the step's error."""
+        if table is not None and recorded.is_elsewhere(table.relation):
+            reason += f" {describe_other_relation(recorded, table.relation)}"
+        result = InspectionResult(recorded.asset, status, recorded.partition, recorded.actuation, reason)
+        # A worker's token may not cover its inputs.
+        with suppress(NodeError):
+            StoredDataClient(self.step.client).report_inspections([result])
+        fix = (
+            f"dbt may have run without Comity. Materialize {recorded.asset} into that table, with --full-refresh"
+            " if it is incremental."
+        )
+        return self._build_error("content_changed", recorded, f"{reason} {fix}")
+
+    def _build_mismatch(self, table: LiveTable, recorded: InputRelation, problem: str) -> ReadRefused:
+        text = (
+            f"{describe_other_relation(recorded, table.relation)} The second table {problem} Materialize"
+            f" {recorded.asset} into it. If this step reads the first table, set that target on the DbtCliResource, and"
+            " create Dagster's manifest with it."
+        )
+        return self._build_error(RELATION_MISMATCH, recorded, text)
+
+    def _build_error(self, code: str, recorded: InputRelation, text: str) -> ReadRefused:
+        cause = CodedReason(code, {"asset": recorded.asset}, message=text)
+        return ReadRefused(
+            f"Step {self.step.name} can't rely on {recorded.asset}. {text}", [cause], self.step.response
+        )
+
+    def _warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.add(text)
+            self.log.warning("Comity: %s", text)

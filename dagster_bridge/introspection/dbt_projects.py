@@ -1,0 +1,89 @@
+"""Finds the dbt models in a project's definitions, and the settings with which `dagster-dbt` would build them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.export_detection import get_dbt_node
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
+from comity.dagster_bridge.introspection.resources import open_resource
+
+_DBT_PROJECT: Final = "dagster_dbt/project"
+
+
+@dataclass(frozen=True, slots=True)
+class DbtSettings:
+    """A dbt project's directory, and the command-line options that select its profile and target."""
+
+    folder: Path
+    options: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DbtAsset:
+    """A model, seed, or snapshot. `name` is its name in requests to the node, and `node` its entry in the manifest."""
+
+    name: str
+    node: Mapping[str, Any]
+    spec: dg.AssetSpec
+    definition: dg.AssetsDefinition
+
+    @property
+    def id(self) -> str:
+        return str(self.node["unique_id"])
+
+
+def find_dbt_assets(definitions: dg.Definitions | None) -> dict[dg.AssetKey, DbtAsset]:
+    """Return the assets that dbt builds, whether or not the current run selects them."""
+    return {
+        spec.key: DbtAsset(get_asset_id(spec.key, spec.metadata), node, spec, assets)
+        for assets in (iter_executable_assets(definitions) if definitions is not None else ())
+        for spec in assets.specs
+        if (node := get_dbt_node(spec.metadata))
+    }
+
+
+def find_dbt_settings(
+    asset: DbtAsset, definitions: dg.Definitions, context: StepExecutionContext | None = None
+) -> DbtSettings | None:
+    """Return the settings of a model's `DbtCliResource` or `DbtProject`, or `None` if it has neither.
+
+    With `context`, the configuration of that step's run applies to the resource.
+    """
+    project = asset.spec.metadata.get(_DBT_PROJECT)
+    resources = {**(definitions.resources or {}), **asset.definition.resource_defs}
+    for key in sorted(asset.definition.required_resource_keys):
+        if _is_dbt_resource(resources.get(key)):
+            scope = context if context is not None and key in context.job_def.resource_defs else definitions
+            with open_resource(scope, key, None) as resource:
+                return _read_settings(project or resource, resource)
+    return _read_settings(project, project) if project is not None else None
+
+
+def _is_dbt_resource(resource: object) -> bool:
+    from dagster_dbt import DbtCliResource
+
+    # Dagster wraps a resource that is bound to an asset or configured at launch.
+    classes = (
+        type(resource),
+        getattr(resource, "configurable_resource_cls", None),
+        getattr(resource, "resource_cls", None),
+    )
+    return any(isinstance(kind, type) and issubclass(kind, DbtCliResource) for kind in classes)
+
+
+def _read_settings(project: Any, resource: Any) -> DbtSettings:
+    folder = Path(project.project_dir).absolute()
+    values = {
+        "project-dir": folder,
+        "profiles-dir": resource.profiles_dir and Path(resource.profiles_dir).absolute(),
+        "profile": resource.profile,
+        "target": resource.target,
+    }
+    return DbtSettings(folder, tuple(f"--{name}={value}" for name, value in values.items() if value))

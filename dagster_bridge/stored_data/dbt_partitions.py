@@ -1,0 +1,155 @@
+"""Compares a dbt model's live tables with its record, and checks them against a permit, through dbt's adapter."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
+from comity.dagster_bridge.introspection.dbt_tables import DbtTables, LiveTable
+from comity.dagster_bridge.stored_data.partitions import NOT_YET_HASHED, StoredPartition
+from comity.node.client import PermittedOutput
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
+from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
+from comity.node.client.stored_data_schemas import LatestRecord, PartitionName
+from comity.protocol.errors import ConfigError
+from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
+from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
+from comity.steps.enforcement.existing_data import require_no_pseudonyms
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
+
+
+@dataclass(kw_only=True)
+class DbtPartition(StoredPartition):
+    """A partition of a dbt model. Every check covers the whole table, which contains all partitions.
+
+    Attributes:
+        table: The table that is compared with the record.
+        other: The table of the project's current dbt target, if the record describes another one. It may be `table`.
+        deferred_digest: The record's digest, until `table` has been hashed for comparison with it.
+    """
+
+    asset: DbtAsset
+    table: LiveTable
+    rules: RelationRules
+    recorded: InputRelation | None = None
+    other: LiveTable | None = None
+    deferred_digest: str = ""
+    unchecked: list[str] = field(default_factory=list[str])
+
+    @property
+    def columns(self) -> Sequence[str]:
+        return self.table.description.columns
+
+    @property
+    def has_other_table(self) -> bool:
+        return self.other is not None
+
+    def explain_other_table(self) -> str:
+        if self.other is None or self.recorded is None:
+            return ""
+        earlier = self.recorded.find_earlier_build(self.other.relation)
+        difference = describe_other_relation(self.recorded, self.other.relation)
+        if earlier is None or not earlier.is_equivalent:
+            return f"{difference} The second table has no equivalent record."
+        is_changed = (
+            earlier.digest and self.other.description.is_table and self.other.content.digest != earlier.digest
+        )
+        return f"{difference} The second table differs from its own, earlier record." if is_changed else ""
+
+    def list_column_changes(self, record: LatestRecord) -> tuple[list[str], list[str]]:
+        added, removed = super().list_column_changes(record)
+        return [name for name in added if name not in self.table.description.bookkeeping_columns], removed
+
+    def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
+        return self.table.list_non_empty_columns(names)
+
+    def hash_if_deferred(self) -> None:
+        # A view's rows are expected to change with its sources.
+        if self.deferred_digest and (
+            self.table.description.is_table or self.table.content.digest == self.deferred_digest
+        ):
+            self.content = self.table.content
+
+    def check(self, permitted: PermittedOutput) -> MeasuredVersion:
+        for table in filter(None, (self.other, self.table)):
+            self.unchecked = table.check(permitted).unchecked
+        return self.content
+
+    def list_withheld_columns(self, permitted: PermittedOutput) -> list[str]:
+        table = self.other or self.table
+        names = [
+            name for name in table.description.columns if name not in table.description.bookkeeping_columns
+        ]
+        allowed = find_allowed_columns(names, permitted, fold_case)
+        return table.list_non_empty_columns([name for name in names if name not in allowed])
+
+    def list_unchecked(self, permitted: PermittedOutput) -> list[str]:
+        del permitted
+        return self.unchecked
+
+    def measure_for_adoption(
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
+    ) -> MeasuredVersion:
+        del lifecycle
+        relation = self.table.relation
+        if cause := self.rules.find_target_problem(relation.target) or self.rules.find_lost_protection(
+            self.asset.name, self.asset.id, relation, permitted
+        ):
+            raise ConfigError(cause.message)
+        require_no_pseudonyms(self.columns, permitted)
+        response = self.table.check(permitted, should_measure=True)
+        self.unchecked = response.unchecked
+        content = response.content.get_content(permitted.partition) if response.content else UNBOUND
+        return replace(content, subjects=self.collect_subjects(subject)) if subject else content
+
+
+class StoredDbtModels:
+    """Opens the partitions of a project's dbt models."""
+
+    def __init__(self, definitions: dg.Definitions, stack: ExitStack) -> None:
+        self._tables = DbtTables(definitions, stack)
+        self.assets, self._rules = self._tables.assets, RelationRules(RelationsResponse())
+        self._recorded: dict[PartitionName, InputRelation] = {}
+
+    def load_relations(self, client: StoredDataClient, names: Sequence[PartitionName]) -> None:
+        """Look up where these partitions of dbt models were built, before they are opened."""
+        if names:
+            request = RelationsRequest(
+                sorted({name.asset for name in names}), list(names), realm=client.realm
+            )
+            known = fetch_relations(client, request)
+            self._rules = RelationRules(known, [asset.name for asset in self.assets.values()])
+            self._recorded = {PartitionName(each.asset, each.partition): each for each in known.inputs}
+
+    def open_partition(
+        self, key: dg.AssetKey, partition: str, record: LatestRecord, *, is_inspection: bool
+    ) -> StoredPartition:
+        """Open the table of the current dbt target. An inspection also opens the recorded table, if that differs."""
+        asset = self.assets[key]
+        recorded = self._recorded.get(PartitionName(asset.name, partition)) if is_inspection else None
+        tables = self._tables.open_tables(asset, [recorded.relation] if recorded else [])
+        own, readable = tables[0], [table for table in tables if not table.description.error]
+        if own.description.error and not own.description.is_missing:
+            if is_inspection:
+                raise ConfigError(own.description.error)
+            # An unrestricted model can be adopted without a hash on a machine that has no warehouse credentials.
+            return StoredPartition(unreadable_reason=own.description.error)
+        if not readable:
+            raise FileMissingError(own.description.error)
+        stored = DbtPartition(asset=asset, table=readable[-1], rules=self._rules, recorded=recorded)
+        if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
+            stored.other = own
+        if is_inspection:
+            stored.deferred_digest = "" if stored.table is stored.other else record.digest
+            if not stored.table.description.is_metered:
+                stored.hash_if_deferred()
+        elif record.digest:
+            stored.content = own.content
+        elif not (partition or own.description.is_metered):
+            stored.content = NOT_YET_HASHED
+        return stored

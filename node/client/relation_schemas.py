@@ -1,0 +1,93 @@
+"""Defines the API types with which a step asks the node where dbt models were built, and how they were protected."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from comity.node.client.step_schemas import PermittedOutput
+from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
+
+
+@dataclass(frozen=True, slots=True)
+class RelationsRequest:
+    """A request for what the node remembers about the relations that a step may write or read."""
+
+    outputs: list[str] | None = None
+    """The assets that dbt may build, named as in a step's request. None if the step doesn't run dbt."""
+    inputs: list[PartitionName] = field(default_factory=list[PartitionName])
+    intent: str = ""
+    """The step's intent. A worker can look up its inputs even if the worker's token doesn't cover them."""
+    realm: str = ""
+    """The step's preview. Defaults to the environment of runs that specify no credential."""
+    with_permits: bool = False
+    """Whether to fill in `InputRelation.permits`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RelationWrite:
+    """The latest recorded build into a relation, with the name of the asset that it was recorded as."""
+
+    asset: str
+    build: RelationBuild
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierBuild:
+    """An earlier version of an input that is still in another relation, as in a blue/green or per-tenant project."""
+
+    relation: Relation
+    digest: str
+    """The content digest in that version's record. Empty if the record has none."""
+    is_equivalent: bool
+    """Whether that version is valid, has all protections of the latest version, and has no additional classes."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputRelation:
+    """Where the latest version of an input's partition was built."""
+
+    asset: str
+    partition: str
+    actuation: str
+    digest: str
+    """The content digest. Empty if the record has none."""
+    relation: Relation | None
+    """None if dbt didn't build the version, or built it before Comity 0.7.0."""
+    is_protected: bool
+    """Whether the version is an export, or had anything withheld from it."""
+    has_restrictions: bool
+    """Whether masks, row filters, or group sizes were applied to the version or to its inputs."""
+    earlier: list[EarlierBuild] = field(default_factory=list[EarlierBuild])
+    permits: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
+    """The version's permit in each coalition."""
+
+    def find_earlier_build(self, relation: Relation) -> EarlierBuild | None:
+        return next((build for build in self.earlier if build.relation.key == relation.key), None)
+
+    def is_elsewhere(self, relation: Relation) -> bool:
+        """Check whether the version is known to have been built into a different relation."""
+        return self.relation is not None and self.relation.key != relation.key
+
+    def can_describe(self, relation: Relation) -> bool:
+        """Check whether a reader of `relation` can rely on the protections and classes in this version's record."""
+        if not self.is_elsewhere(relation):
+            return True
+        if earlier := self.find_earlier_build(relation):
+            return earlier.is_equivalent
+        return not (self.is_protected or self.has_restrictions)
+
+
+@dataclass(frozen=True, slots=True)
+class RelationsResponse:
+    """The node's local state about dbt relations. None of it is signed or sent to other members."""
+
+    production_targets: list[str] = field(default_factory=list[str])
+    """The only dbt targets that the step may build with. Empty if it may use any."""
+    writes: list[RelationWrite] = field(default_factory=list[RelationWrite])
+    """The relations that are protected, or that keep their definition between builds."""
+    with_exact_entry: list[str] = field(default_factory=list[str])
+    """The outputs that have a policy entry without a wildcard."""
+    with_record: list[str] = field(default_factory=list[str])
+    """The outputs that have been recorded before."""
+    inputs: list[InputRelation] = field(default_factory=list[InputRelation])
+    """The requested inputs that have a record."""

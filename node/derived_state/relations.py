@@ -1,0 +1,186 @@
+"""Remembers which relation (a table or view in a warehouse) each dbt model was built into.
+
+A record identifies an asset, but dbt writes a relation. One asset can be built into several relations, and one relation
+can be built under several asset names. This is local state, because partners shouldn't learn a warehouse's layout.
+Steps report it and act on it (see `steps/dbt/relation_rules.py`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+
+import msgspec
+
+from comity.attestation.evaluation.claims import find_permitted_partition
+from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.node.client.relation_schemas import EarlierBuild, InputRelation, RelationsResponse, RelationWrite
+from comity.node.client.step_schemas import PermittedOutput
+from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.exports import has_exact_entry
+from comity.node.derived_state.record_gaps import has_record_gap
+from comity.node.derived_state.replaced_versions import ReplacedVersion
+from comity.node.derived_state.step_responses import build_outputs_from_claims
+from comity.node.derived_state.versions import Version, get_version_record, list_records_across_coalitions
+from comity.node.store.state_rows import RelationRow, VersionRelationRow
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
+from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.serialization.name_escaping import AssetName
+
+
+def remember_build(core: CoalitionCore, version_id: bytes, build: RelationBuild) -> None:
+    """Save where a new version was built, and that it is now the content of that relation."""
+    version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
+    store, realm, body = core.coalitions.first.store, version.header.realm, version.body
+    with store.open_batch():
+        store.save(
+            VersionRelationRow(
+                realm, body.asset, body.partition, body.generation, msgspec.json.encode(build.relation)
+            )
+        )
+        store.save(RelationRow(realm, build.relation.key, body.asset, version_id, msgspec.json.encode(build)))
+
+
+def find_version_relation(core: CoalitionCore, version: Version) -> Relation | None:
+    """Return the relation that a partition's latest version was built into, or `None` if that is unknown."""
+    body = version.body
+    row = core.coalitions.first.store.find(
+        VersionRelationRow, version.header.realm, body.asset, body.partition
+    )
+    if row is None or row.generation != body.generation:
+        return None
+    return msgspec.json.decode(row.relation, type=Relation)
+
+
+class RelationIndex:
+    """The relations of one environment, loaded for one request."""
+
+    def __init__(self, core: CoalitionCore, realm: str) -> None:
+        self._core, self._realm = core, realm
+        self._versions: dict[bytes, ReplacedVersion | None] = {}
+
+    @cached_property
+    def _builds(self) -> defaultdict[str, dict[bytes, RelationBuild]]:
+        """The latest build into each relation, by asset ID and version ID."""
+        builds = defaultdict[str, dict[bytes, RelationBuild]](dict)
+        for row in self._core.coalitions.first.store.find_all(RelationRow, self._realm):
+            builds[row.asset][row.version] = msgspec.json.decode(row.build, type=RelationBuild)
+        return builds
+
+    def describe_outputs(self, names: Sequence[str]) -> RelationsResponse:
+        """Return what dbt needs in order to decide whether these assets may be built into their relations."""
+        core, audit_mode = self._core, self._core.read_audit_mode()
+        writes = [
+            RelationWrite(AssetName.from_id(asset).path, build)
+            for asset, builds in self._builds.items()
+            for build in builds.values()
+            if (build.protections or build.definition) and not audit_mode.covers(asset)
+        ]
+        response, active = RelationsResponse(writes=writes), core.coalitions.list_active_cores()
+        for name in names if writes else ():
+            asset = resolve_asset_id(core, name)
+            if any(has_exact_entry(coalition, asset) for coalition in active):
+                response.with_exact_entry.append(name)
+            if self._builds.get(asset) or any(
+                list_effective_heads(each, asset, None, self._realm) for each in active
+            ):
+                response.with_record.append(name)
+        return response
+
+    def describe_input(self, name: PartitionName, *, with_permits: bool) -> InputRelation | None:
+        """Describe where the latest version of an input was built, or return `None` if it has no record."""
+        asset = resolve_asset_id(self._core, name.asset)
+        if (latest := ReplacedVersion.find(self._core, asset, name.partition, self._realm)) is None:
+            return None
+        relation, builds = find_version_relation(*latest.records[0]), self._builds[asset]
+        current = next(
+            (build for build in builds.values() if relation and build.relation.key == relation.key), None
+        )
+        earlier = [
+            EarlierBuild(
+                build.relation,
+                _get_digest(version),
+                current is not None
+                and _has_protections_of(build, current)
+                and _is_equivalent(version, latest),
+            )
+            for version_id, build in builds.items()
+            if build is not current and (version := self._find_version(version_id))
+        ]
+        return InputRelation(
+            name.asset,
+            name.partition,
+            latest.records[0][1].id.hex(),
+            _get_digest(latest),
+            relation,
+            is_protected=current is not None and bool(current.protections),
+            has_restrictions=bool(latest.restrictions),
+            earlier=earlier,
+            permits=list(_iter_permits(latest)) if with_permits else [],
+        )
+
+    def _find_version(self, version_id: bytes) -> ReplacedVersion | None:
+        if version_id not in self._versions:
+            core = self._core.coalitions.find_core_with_record(version_id, self._core)
+            version = core.record_set.get(version_id, MaterializationRecord)
+            self._versions[version_id] = (
+                ReplacedVersion(list(list_records_across_coalitions(core, version))) if version else None
+            )
+        return self._versions[version_id]
+
+
+def _get_digest(version: ReplacedVersion) -> str:
+    return version.body.content.digest.hex() if version.is_hashed else ""
+
+
+def _has_protections_of(build: RelationBuild, other: RelationBuild) -> bool:
+    """Check whether a build has another's protections, except those for columns that its query didn't return."""
+    return all(
+        protection in build.protections
+        or (
+            bool(build.protections)
+            and protection.kind == "withheld"
+            and protection.column not in build.columns
+        )
+        for protection in other.protections
+    )
+
+
+def _is_equivalent(earlier: ReplacedVersion, latest: ReplacedVersion) -> bool:
+    if earlier.objections or has_record_gap(*earlier.records[0], "audit_mode"):
+        return False
+    has_restrictions = all(restriction in earlier.restrictions for restriction in latest.restrictions)
+    columns = earlier.body.content.columns
+    return (
+        has_restrictions
+        and earlier.partner_owners <= latest.partner_owners
+        and earlier.data_classes <= latest.data_classes
+        and _list_column_classes(earlier, columns) <= _list_column_classes(latest, columns)
+    )
+
+
+def _list_column_classes(version: ReplacedVersion, columns: Sequence[str]) -> set[tuple[str, str]]:
+    """Return the pairs of a column and a class that a version's readers would inherit for these column names."""
+    return {
+        (column, label[0])
+        for core, record in version.records
+        if (state := record.header.governance)
+        for column, labels in get_column_labels(
+            require_governance(core), state.column_classes, columns, record.body.asset
+        ).items()
+        for label in labels
+        if label[0] != PLAIN
+    }
+
+
+def _iter_permits(version: ReplacedVersion) -> Iterator[PermittedOutput]:
+    for core, record in version.records:
+        intent = core.record_set.get(record.body.intent, Intent)
+        if intent and (permitted := find_permitted_partition(record.body, core.record_set.get)):
+            yield build_outputs_from_claims(intent.body, [permitted.claim], core.record_set.get_governance())[
+                0
+            ]

@@ -1,0 +1,167 @@
+"""Reads, hashes, and checks models' existing tables through dbt's adapter, for `adopt`, `inspect`, and upload steps.
+
+This runs inside a dbt process that has parsed the project. It runs no hooks and no model's SQL, and changes no table.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+import time
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.node.client import PermittedOutput
+from comity.node.sql_tracing.dbt_dialects import DIALECTS
+from comity.node.sql_tracing.dbt_support import uses_python
+from comity.protocol.errors import ComityError
+from comity.steps.dbt.built_relation import open_relation
+from comity.steps.dbt.inspection_messages import RESPONSE_PREFIX, TableRequest, TableResponse
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import ModelResult
+from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
+from comity.steps.dbt.self_test import SelfTest
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.engines.exports import build_skipped_scan_warnings
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+
+LOCK_WAIT_S: Final = 15.0
+"""How long one process waits in total for other programs, such as parallel steps, to close a DuckDB file."""
+_CONNECTION_NAME: Final = "comity_inspection"
+
+
+def serve_table_requests(adapter: Any, manifest: Any) -> None:
+    """Answer each line of the standard input, until it is closed."""
+    inspector = _TableInspector(adapter, manifest)
+    # A DuckDB file is closed between requests, because the caller may have to open it too.
+    with nullcontext() if inspector.file else adapter.connection_named(_CONNECTION_NAME):
+        for line in sys.stdin.buffer:
+            response = inspector.answer(msgspec.json.decode(line, type=TableRequest))
+            sys.stdout.buffer.write(b"\n" + RESPONSE_PREFIX + msgspec.json.encode(response) + b"\n")
+            sys.stdout.buffer.flush()
+
+
+class _TableInspector:
+    def __init__(self, adapter: Any, manifest: Any) -> None:
+        self._adapter, self._manifest, self._self_test = adapter, manifest, SelfTest()
+        self._lock_wait_s, self._connection_error, profile = LOCK_WAIT_S, "", adapter.config.credentials
+        # A colon marks `:memory:`, MotherDuck, and URLs.
+        self.file = (
+            Path(profile.path).expanduser() if profile.type == "duckdb" and ":" not in profile.path else None
+        )
+        if self.file:
+            profile.config_options = {**(profile.config_options or {}), "access_mode": "READ_ONLY"}
+            profile.keep_open = False
+
+    def answer(self, request: TableRequest) -> TableResponse:
+        if (node := copy.copy(self._manifest.nodes.get(request.model))) is None:
+            return TableResponse(error=f"The dbt project has no {request.model}. Run `dbt parse`.")
+        own = identify_relation(self._adapter, node)
+        relation = request.relation or own
+        failure = TableResponse(relation, f"Cannot find {relation.name} with the dbt target {own.target}.")
+        if relation.warehouse != own.warehouse:
+            return failure
+        # Another database may exist, although this connection can't see it.
+        failure = replace(failure, is_missing=relation.database.casefold() == own.database.casefold())
+        if self.file and not self.file.exists():
+            return failure
+        node.database, node.schema, node.alias = (
+            relation.database or node.database,
+            relation.schema,
+            relation.identifier,
+        )
+        try:
+            with self._adapter.connection_named(_CONNECTION_NAME) if self.file else nullcontext():
+                if error := self._connect():
+                    return TableResponse(relation, error)
+                model = DbtModel(self._adapter, node, {})
+                return (
+                    replace(self._read_table(model, request), relation=relation)
+                    if model.get_relation()
+                    else failure
+                )
+        except UnwritableError as exc:
+            return TableResponse(relation, problem=replace(exc.cause, message=exc.problem))
+        except Exception as exc:  # noqa: BLE001  # each driver has its own exceptions, which may quote values
+            reason = (
+                str(exc)
+                if isinstance(exc, ComityError)
+                else f"Reading {relation.name} raised {type(exc).__name__}."
+            )
+            return TableResponse(relation, reason)
+
+    def _connect(self) -> str:
+        """Open the connection, and return any error. A failed login isn't repeated, which could lock the account."""
+        while not self._connection_error:
+            try:
+                self._adapter.connections.open(self._adapter.connections.get_thread_connection())
+            except Exception as exc:  # noqa: BLE001  # each driver has its own exceptions
+                if self.file and "lock" in str(exc) and self._lock_wait_s > 0:
+                    self._lock_wait_s -= 0.5
+                    time.sleep(0.5)
+                    continue
+                self._connection_error = f"dbt cannot connect: {' '.join(str(exc).split())}"
+            break
+        return self._connection_error
+
+    def _read_table(self, model: DbtModel, request: TableRequest) -> TableResponse:
+        with (
+            model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
+            model.read_committed_state(),
+        ):
+            if request.permitted is not None:
+                return self._check_table(model, request.permitted, should_measure=request.action == "measure")
+            if request.action == "hash":
+                content = measure_relation(
+                    model.engine, model.name, should_hash=True, can_load=model.is_local
+                )
+                return TableResponse(content=ModelResult.from_content(model.id, content))
+            rows = open_relation(model)
+            if request.action == "find_values":
+                return TableResponse(columns=rows.list_non_empty_columns(request.columns))
+            return TableResponse(
+                is_table=model.get_relation().type == "table",
+                is_metered=model.is_metered,
+                columns=list(rows.names),
+                bookkeeping_columns=[
+                    name for name in rows.names if rows.fold_name(name) in rows.bookkeeping_columns
+                ],
+            )
+
+    def _check_table(
+        self, model: DbtModel, permitted: PermittedOutput, *, should_measure: bool
+    ) -> TableResponse:
+        """Check a table as if Comity had written none of its rows, raising `UnwritableError` unless they comply."""
+        scans, settings = (
+            plan_scans(model, permitted, self._self_test),
+            replace(model.settings, is_refreshed=True),
+        )
+        computed = [
+            each for each in permitted.obligations if uses_python(settings, [(each.code, each.parameters)])
+        ]
+        is_supported = model.is_listed and (not computed or DIALECTS[model.dialect].can_upload)
+        if computed and is_supported:
+            model.prepare_temporary_tables()
+        rows = open_relation(model, uses_python=bool(computed) and is_supported, origin="older")
+        rows.require_permitted(permitted if is_supported else replace(permitted, obligations=[]))
+        if permitted.obligations and not is_supported:
+            raise build_unwritable_error(
+                NOT_ENFORCEABLE, f"The {model.dialect} adapter doesn't support all of its rules."
+            )
+        if is_withholding_data(permitted) and model.has_hidden_rows():
+            raise build_unwritable_error(NOT_ENFORCEABLE, "The table has a row access or masking policy.")
+        is_scan_skipped = build_skipped_scan_warnings(model.engine, list(rows.names), permitted)
+        response = TableResponse(unchecked=["the PII scan"] if is_scan_skipped else [])
+        if not should_measure:
+            return response
+        should_hash = scans.can_hash and not permitted.partition
+        content = measure_model(
+            model, rows, permitted, is_restricted=bool(permitted.obligations), should_hash=should_hash
+        )
+        return replace(response, content=describe_content(model, content, permitted))

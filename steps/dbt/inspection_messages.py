@@ -1,0 +1,56 @@
+"""Defines the messages that a pipeline exchanges with the dbt process that inspects its models' tables."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.stored_data_schemas import Relation
+from comity.steps.dbt.plan import ModelResult
+
+INSPECT_COMMAND: Final = "--inspect"
+"""The argument of `comity.steps.dbt`, in place of a plan, that makes it answer requests on its standard input."""
+RESPONSE_PREFIX: Final = b"comity-response "
+"""The start of each response's line, which distinguishes the line from dbt's own output."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableRequest:
+    """A request about one model. `relation` defaults to the model's relation under the current target.
+
+    The actions are `describe` (list the columns), `hash`, `find_values` (list those of `columns` that aren't empty),
+    `check` (against `permitted`), and `measure` (check, and then describe the content as a build would).
+    """
+
+    action: Literal["describe", "hash", "find_values", "check", "measure"]
+    model: str
+    relation: Relation | None = None
+    permitted: PermittedOutput | None = None
+    columns: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class TableResponse:
+    """The result of a request. It contains names, counts, and digests, but no values.
+
+    Attributes:
+        error: Why the table couldn't be read, or an empty string.
+        is_missing: Whether that is because it doesn't exist.
+        is_table: Whether the relation's rows change only when something writes to it, unlike those of a view.
+        is_metered: Whether the warehouse may bill for reading the rows.
+        bookkeeping_columns: Those of the `columns` that dbt adds by itself.
+        problem: How the rows violate the permit, or why they can't prove it.
+        unchecked: What the check left out.
+    """
+
+    relation: Relation | None = None
+    error: str = ""
+    is_missing: bool = False
+    is_table: bool = False
+    is_metered: bool = False
+    columns: list[str] = field(default_factory=list[str])
+    bookkeeping_columns: list[str] = field(default_factory=list[str])
+    problem: CodedReason | None = None
+    unchecked: list[str] = field(default_factory=list[str])
+    content: ModelResult | None = None

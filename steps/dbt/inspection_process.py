@@ -1,0 +1,84 @@
+"""Starts the dbt process that inspects a project's tables (`steps/dbt/inspection.py`), and sends it requests."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import msgspec
+
+from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
+
+ERROR_LINES_MAX: Final = 4
+"""The number of dbt's last lines of output that explain why it exited."""
+_PARSE_CACHE: Final = "partial_parse.msgpack"
+
+
+class InspectionProcess:
+    """A dbt process for one project and target. It runs until `stack` is closed, and writes nothing to the project."""
+
+    def __init__(self, project: Path, options: Sequence[str], stack: ExitStack) -> None:
+        scratch = stack.enter_context(TemporaryDirectory(prefix="comity-dbt-"))
+        with suppress(OSError):
+            shutil.copy(project / os.environ.get("DBT_TARGET_PATH", "target") / _PARSE_CACHE, scratch)
+        command = [
+            *(
+                sys.executable,
+                "-P",
+                "-m",
+                "comity.steps.dbt",
+                INSPECT_COMMAND,
+                "run-operation",
+                "comity_inspect",
+            ),
+            *(
+                "--quiet",
+                "--no-use-colors",
+                "--no-write-json",
+                "--no-send-anonymous-usage-stats",
+                "--log-format=text",
+            ),
+            *("--log-level-file=none", f"--log-path={scratch}", f"--target-path={scratch}", *options),
+        ]
+        environment = {**os.environ, "DAGSTER_DBT_CLI": "true"}
+        self._process: Any = subprocess.Popen(  # noqa: S603  # the arguments are the project's own settings
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            cwd=project,
+            env=environment,
+        )
+        stack.callback(self._stop)
+        self._output, self._is_busy = deque[str](maxlen=ERROR_LINES_MAX), False
+
+    def send(self, request: TableRequest) -> TableResponse:
+        """Send a request, and wait for its response. If dbt has exited, the response has an `error`."""
+        self._is_busy = True
+        with suppress(BrokenPipeError):
+            self._process.stdin.write(msgspec.json.encode(request) + b"\n")
+            self._process.stdin.flush()
+        for line in self._process.stdout:
+            if line.startswith(RESPONSE_PREFIX):
+                self._is_busy = False
+                return msgspec.json.decode(line.removeprefix(RESPONSE_PREFIX), type=TableResponse)
+            if text := line.decode(errors="replace").strip():
+                self._output.append(text)
+        return TableResponse(error=f"dbt exited: {' '.join(self._output)}")
+
+    def _stop(self) -> None:
+        if self._is_busy:
+            self._process.kill()
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
+        with self._process.stdout as output:
+            output.read()
+        self._process.wait()

@@ -1,0 +1,52 @@
+"""Determines the relations that dbt's nodes write and read, from a parsed project and its adapter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from comity.node.client.stored_data_schemas import Relation
+
+
+def identify_relation(adapter: Any, node: Any) -> Relation:
+    """Return the relation of a dbt node, or of the stand-in that dbt defers to, under the current target."""
+    profile, location = adapter.config.credentials, ""
+    if profile.type == "duckdb":
+        # Drop the path's options, which may contain a token.
+        location = profile.path.partition("?")[0]
+    else:
+        with suppress(NotImplementedError):
+            location = ":".join(
+                str(part) for part in (profile.unique_field, getattr(profile, "port", None)) if part
+            )
+    target = adapter.config.target_name if hasattr(node, "unique_id") else ""
+    return Relation(f"{profile.type}://{location}", node.database or "", node.schema, node.alias, target)
+
+
+def build_name_pattern(name: str) -> re.Pattern[str]:
+    """Build a pattern that finds a relation's rendered name in SQL, but not as part of a longer unquoted name."""
+    return re.compile(rf"(?<!\w){re.escape(name)}(?!\w)")
+
+
+def iter_read_relations(adapter: Any, manifest: Any, node: Any) -> Iterator[tuple[str, Relation, bool]]:
+    """Yield the ID and relation of each model that a compiled node reads, and whether dbt has deferred it."""
+    # A Python model has its references in string literals.
+    code = str(getattr(node, "compiled_code", "")).replace("\\", "")
+    parents: list[str] = list(getattr(node.depends_on, "nodes", ()))
+    for name in parents:
+        parent = manifest.nodes.get(name) or getattr(manifest, "functions", {}).get(name)
+        if parent is None:
+            continue
+        if name.startswith("function.") or parent.is_ephemeral_model:
+            parents.extend(set(parent.depends_on.nodes).difference(parents))
+            continue
+        own, stand_in = identify_relation(adapter, parent), getattr(parent, "defer_relation", None)
+        if stand_in and build_name_pattern(
+            str(adapter.Relation.create_from(adapter.config, stand_in))
+        ).search(code):
+            deferred = identify_relation(adapter, stand_in)
+            yield name, deferred, deferred.key != own.key
+        else:
+            yield name, own, False

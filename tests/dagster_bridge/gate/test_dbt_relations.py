@@ -1,0 +1,216 @@
+"""Tests that protection follows a dbt model's table across targets, versions, plain ops, and ungoverned builds."""
+
+import json
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import dagster as dg
+import duckdb
+import pytest
+from dagster_dbt import DbtCliResource, dbt_assets
+from dagster_dbt.core import resource
+
+from comity.dagster_bridge import govern
+from dbt_locations import DBT, use_forked_dbt, write_project
+from dbt_processes import run_dbt
+from stored_projects import open_project
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+    pytest.mark.xdist_group("dbt"),
+]
+
+MASK = 'mask = { name = "hidden" }\n'
+EXPORT = f'outgoing\nkeep = ["id"]\n{MASK}'
+MASKED_ROWS = [(1, "hidden"), (2, "hidden")]
+FEED = "{{ config(materialized='table', schema='agency') }} select * from {{ ref('people') }}"
+
+
+class Shop:
+    """A project with the targets `prod` and `dev`, in which `send` uploads production's table of `agency/feed`."""
+
+    def __init__(self, project, capsys):
+        self.project, self.folder, self._capsys = project, project.folder / "dbt", capsys
+        self.target, self.arguments, self.log, self.sent = "prod", ["build"], "", None
+        project.build_definitions = self.build_definitions
+        self.query("create table raw as from (values (1, 'Ann', 'a'), (2, 'Bo', 'b')) t(id, name, note)")
+        path = str(project.data / "shop.duckdb")
+        outputs = {name: {"type": "duckdb", "path": path, "schema": name} for name in ("prod", "dev")}
+        self.files = {
+            "profiles.yml": json.dumps({"study": {"target": "prod", "outputs": outputs}}),
+            "models/people.sql": "{{ config(materialized='table') }} select id, name, note from main.raw",
+            "models/feed.sql": FEED,
+        }
+        self.write({})
+
+    def write(self, files):
+        self.files |= files
+        self.manifest = json.loads(write_project(self.folder, self.files).read_text())
+
+    def set_policy(self, **entries):
+        self.project.set_policy(
+            {"agency/feed": EXPORT, "send": "outgoing", **entries}, top='closed = ["outgoing"]\n'
+        )
+
+    def query(self, sql):
+        with duckdb.connect(self.project.data / "shop.duckdb") as connection:
+            return connection.execute(sql).fetchall()
+
+    def build_definitions(self):
+        @dbt_assets(manifest=self.manifest)
+        def models(context, dbt: DbtCliResource):
+            yield from dbt.cli(self.arguments, context=context).stream()
+
+        @dg.asset(deps=[dg.AssetKey(["agency", "feed"])])
+        def send() -> None:
+            self.sent = self.query("from prod_agency.feed order by id")
+
+        @dg.op
+        def run_command(dbt: DbtCliResource):
+            with ThreadPoolExecutor() as pool:
+                pool.submit(lambda: dbt.cli(self.arguments).wait()).result()
+
+        @dg.job
+        def plain():
+            run_command()
+
+        resources = {"dbt": DbtCliResource(self.folder, dbt_executable=DBT, target=self.target)}
+        defs, project = dg.Definitions([models, send], jobs=[plain], resources=resources), self.project
+        return govern(
+            defs, home=project.node.home, code_root=project.file.parent, purpose="study", **project.options
+        )
+
+    def run(self, *assets, target="prod", command="build"):
+        """Materialize some assets, or run the plain op if there are none, and return whether the run succeeded."""
+        self.target, self.arguments, self.sent = target, command.split(), None
+        defs = self.build_definitions()
+        job = defs.resolve_implicit_global_asset_job_def() if assets else defs.resolve_job_def("plain")
+        selection = [dg.AssetKey.from_user_string(name) for name in assets] or None
+        result = job.execute_in_process(asset_selection=selection, raise_on_error=False)
+        self.target, self.log = "prod", self._capsys.readouterr().err
+        return result.success
+
+    def build_without_comity(self):
+        run_dbt([DBT, "run"], self.folder).check_returncode()
+
+    def explain(self, asset):
+        return self.project.node.comity("why", asset, status=None)
+
+    def list_refusal_codes(self, asset):
+        return {code for refusal in self.explain(asset)["refused"] for code in refusal["codes"]}
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch, capsys):
+    use_forked_dbt(monkeypatch)
+    monkeypatch.setattr(resource, "check_output", lambda _: b"1.11.0", raising=False)
+    with open_project(tmp_path) as project:
+        yield Shop(project, capsys)
+
+
+def test_adopt_inspect_and_upload_check_the_live_table(shop):
+    shop.build_without_comity()
+    shop.set_policy()
+    stored = shop.project.read_files()
+    adopted = shop.project.adopt("people,agency/feed")
+    assert (adopted["people"], "'note'" in adopted["agency/feed"]) == ("adopted", True), adopted
+    assert shop.project.read_files() == stored
+    assert shop.explain("people")["relation"] == "shop.prod.people (dbt target prod)"
+
+    assert shop.run("agency/feed", "send"), shop.log
+    assert shop.sent == MASKED_ROWS
+    shop.query("insert into prod_agency.feed values (3, 'hidden')")
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert shop.explain("agency/feed")["inspection"]["status"] == "changed"
+
+    shop.build_without_comity()
+    assert shop.project.inspect_statuses("people,agency/feed") == {
+        "people": "matches",
+        "agency/feed": "violates",
+    }
+    shop.project.options["unbound_reads"] = "allow"
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert "Ann" not in shop.log
+
+
+def test_build_with_another_target_does_not_stand_in_for_production(shop):
+    shop.build_without_comity()
+    shop.set_policy(people=f"internal\n{MASK}")
+    assert shop.run("people", "agency/feed", target="dev"), shop.log
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert shop.project.inspect_statuses("agency/feed") == {"agency/feed": "violates"}
+    assert not shop.run("agency/feed")
+    assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
+
+    # Once both targets have governed builds, they can alternate, as in a blue/green project.
+    assert shop.run("people", "agency/feed"), shop.log
+    assert shop.run("agency/feed", target="dev"), shop.log
+    assert (shop.run("send"), shop.sent) == (True, MASKED_ROWS), shop.log
+
+
+def test_deferral_is_refused_unless_it_reads_the_recorded_table(shop):
+    shop.set_policy()
+    shutil.copytree(shop.folder / "target", shop.folder / "state")
+    deferred = "build --defer --favor-state --state state"
+    assert shop.run("people"), shop.log
+    assert shop.run("agency/feed", target="dev", command=deferred), shop.log
+    assert shop.run("people", target="dev"), shop.log
+    assert not shop.run("agency/feed", target="dev", command=deferred)
+    assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
+
+
+def test_excluded_target_builds_nothing(shop):
+    settings = shop.project.node.home / "node.toml"
+    settings.write_text('production_targets = ["prod"]\n' + settings.read_text())
+    shop.set_policy()
+    assert not shop.run("people", target="dev")
+    assert shop.list_refusal_codes("people") == {"relation_mismatch"}
+    assert shop.query("from information_schema.schemata where schema_name = 'dev'") == []
+
+
+@pytest.mark.parametrize("has_catch_all", [True, False])
+def test_versioned_model_keeps_its_protection_until_an_exact_entry_decides(shop, has_catch_all):
+    shop.project.has_default = has_catch_all
+    shop.write({"models/feed.sql": FEED.replace("{{ ref('people') }}", "main.raw")})
+    shop.set_policy()
+    assert shop.run("agency/feed"), shop.log
+
+    shop.write({"models/versions.yml": "models: [{name: feed, versions: [{v: 1, config: {alias: feed}}]}]"})
+    assert not shop.run("feed")
+    assert 'pattern = "*/feed"' in shop.log
+    assert shop.query("from prod_agency.feed order by id") == MASKED_ROWS
+    if has_catch_all:
+        assert 'pattern = "*/feed"' in shop.project.adopt("feed")["feed"]
+        shop.set_policy(feed='internal\ndrop = ["name"]')
+        assert shop.run("feed"), shop.log
+        assert shop.query("from prod_agency.feed order by id") == [(1, "a"), (2, "b")]
+
+
+def test_plain_op_builds_only_models_without_an_enforced_policy(shop):
+    shop.project.has_default = False
+    shop.set_policy()
+    tables = "select table_name from information_schema.tables order by 1"
+    assert not shop.run(command="build --full-refresh")
+    assert "agency/feed" in shop.log
+    assert shop.query(tables) == [("raw",)]
+    assert shop.run(command="source freshness"), shop.log
+    assert shop.run(command="build --exclude feed"), shop.log
+    with shop.project.audit_mode("agency/feed"):
+        assert shop.run(command="run --select feed"), shop.log
+    assert shop.query(tables) == [("feed",), ("people",), ("raw",)]
+
+
+def test_run_warns_about_stored_failures_of_a_classified_model(shop):
+    tested = [
+        {"name": name, "columns": [{"name": "id", "data_tests": ["not_null"]}]} for name in ("people", "feed")
+    ]
+    shop.write({"models/tests.yml": json.dumps({"models": tested})})
+    entries = {
+        "agency/feed": 'outgoing\nkeep = ["id"]',
+        "people": 'internal\ncolumn_classes = { personal = ["*name"] }',
+    }
+    shop.set_policy(**entries)
+    assert shop.run("people", "agency/feed", command="build --store-failures"), shop.log
+    (warning,) = [line for line in shop.log.splitlines() if "WARNING" in line and "store_failures" in line]
+    assert "prod_dbt_test__audit.not_null_people_id" in warning
