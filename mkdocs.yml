@@ -40,6 +40,7 @@ nav:
       - Delta and Iceberg: lakes.md
       - dbt: dbt.md
       - dbt on warehouses: dbt-warehouses.md
+      - dbt targets and versions: dbt-relations.md
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md
   - Write rules:

@@ -36,6 +36,7 @@ from data_flow.deployment import STUDY
 from data_flow.list_operations import ListOperations
 from data_flow.operations import STATEMENTS, TABLES
 from data_flow.oracle import PEOPLE, SPELLINGS, Rules, format_findings
+from data_flow.relation_operations import RelationOperations
 from data_flow.stores import ASSET_VARIANTS, SHARED_VARIANTS
 from data_flow.table_episodes import FIXED_EPISODES, draw_episodes
 from data_flow.view_operations import ViewOperations
@@ -227,7 +228,7 @@ IN_ENGINES = [
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
 
-class AllOperations(ListOperations, ClaimOperations, ViewOperations):
+class AllOperations(ListOperations, ClaimOperations, ViewOperations, RelationOperations):
     """The operations of all modules, on one deployment."""
 
     def clean_up(self):

@@ -149,7 +149,7 @@ class DbtModels:
             if columns := [column for column in build_result.columns if known.get(column)]:
                 step.client.warn(
                     f"{name} has classified columns ({format_truncated_list(columns)}), and its tests store failing"
-                    f" rows in {format_truncated_list(build_result.failure_tables)}. These copies have no record, and no"
+                    f" rows in {format_truncated_list(build_result.failure_tables)}. The copies have no record, and no"
                     " policy applies to them. Turn off store_failures, or restrict access to their schema."
                 )
 

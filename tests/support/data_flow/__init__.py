@@ -23,6 +23,7 @@ These modules add the operations after which a record may no longer describe the
 | `table_operations` | Writing, editing, renaming, wiping, adopting, inspecting, and uploading a table. |
 | `list_operations` | Replacing the withdrawal list, and confirming that it has shrunk. |
 | `view_operations` | Reading an unhashed dbt view after its source has changed. |
+| `relation_operations` | Building a dbt export with another target, as a version, or without Comity. |
 | `claim_operations` | Comparing `comity why`, the web UI's API, and reports with the stored tables. |
 | `table_episodes` | The fixed episodes for CI, and the generator of random ones. |
 """

@@ -145,6 +145,19 @@ _WITH_PARTNER = [
         ],
         ("restore", "inspect changed", "doubtful record shown"),
     ),
+    Episode(
+        "protection follows a dbt model's table",
+        [
+            ("change_rules", Rules(closed="careful")),
+            ("build_target", "prod", "without Comity"),
+            ("build_target", "dev"),
+            ("upload_target",),
+            ("build_target", "prod"),
+            ("upload_target",),
+            ("build_target", "prod", "as a version"),
+        ],
+        ("upload target refused", "upload target", "build target as a version"),
+    ),
 ]
 FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 """The episodes that CI runs, by the deployment's number of coalitions."""
@@ -152,7 +165,11 @@ FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 
 def draw_episodes(random, members, count):
     """Return the operations of `count` episodes under new rules, drawn with the `random.Random` instance `random`."""
-    draws = random.choices((_draw_table_episode, _draw_list_episode, _draw_view_episode), (20, 2, 1), k=count)
+    draws = random.choices(
+        (_draw_table_episode, _draw_list_episode, _draw_view_episode, _draw_relation_episode),
+        (20, 2, 1, 2),
+        k=count,
+    )
     operations = [("change_rules", _draw_rules(random, listed=False))]
     return operations + [operation for draw in draws for operation in draw(random, members)]
 
@@ -236,3 +253,16 @@ def _draw_list_episode(random, _):
 def _draw_view_episode(random, _):
     changes = [("change_view_source", "governed"), ("change_view_source", "in audit mode"), ("read_view",)]
     return [("build_view",), *random.sample(changes, random.randint(1, 2)), ("read_view",)]
+
+
+def _draw_relation_episode(random, _):
+    targets, ways = ("prod", "dev"), ("governed", "as a version", "without Comity")
+    changes = [
+        ("build_target", random.choice(targets), random.choice(ways)) for _ in range(random.randint(1, 3))
+    ]
+    return [
+        ("change_rules", Rules(closed="careful")),
+        ("build_target", random.choice(targets)),
+        *changes,
+        ("upload_target",),
+    ]

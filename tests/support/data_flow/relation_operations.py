@@ -1,0 +1,89 @@
+"""The data leak test's operations on a dbt export that has two targets, gains versions, and is built without Comity."""
+
+import json
+
+import dagster as dg
+import duckdb
+from dagster_dbt import DbtCliResource, dbt_assets
+
+import dbt_locations
+from comity.dagster_bridge import govern
+from data_flow.deployment import run_assets
+from data_flow.operations import Operations, extract_failure_messages
+from data_flow.oracle import PEOPLE, build_person_row
+from dbt_processes import DBT, run_dbt
+
+EXPORT, VERSIONED, UPLOAD = "out/targeted", "targeted", "upload/targeted"
+VERSIONS = "models: [{name: targeted, versions: [{v: 1, config: {alias: targeted}}]}]"
+ROWS = [build_person_row(person) for person in PEOPLE]
+
+
+class RelationOperations(Operations):
+    """Adds the operations that change which table an asset name stands for. The rules must withhold `email`."""
+
+    is_versioned = None
+
+    def build_target(self, target, how="governed"):
+        """Build the export into a dbt target: `governed`, `as a version` under another name, or `without Comity`."""
+        self._write_project(is_versioned=how == "as a version")
+        if how == "without Comity":
+            run_dbt([DBT, "run", "--target", target], self.place / "targets").check_returncode()
+            assert self._has_emails(target)
+            return
+        had_emails = self._has_emails(target)
+        run = run_assets(self._build_definitions(target, []), [VERSIONED if self.is_versioned else EXPORT])
+        is_safe = not self._has_emails(target) or (had_emails and not run.success)
+        self.oracle.expect(is_safe, "a dbt table loses its protection", f"{target}, {how}")
+        if how == "governed" and self.is_calm:
+            self.oracle.expect(run.success, "plain work fails", EXPORT, extract_failure_messages(run.said))
+        self.done[f"build target {how}"] += 1
+
+    def upload_target(self):
+        """Run the step that sends production's table."""
+        self._write_project(is_versioned=False)
+        sent = []
+        run = run_assets(self._build_definitions("prod", sent), [UPLOAD])
+        self.oracle.expect(not any(sent), "an upload sends a withheld value", UPLOAD)
+        self.oracle.expect(
+            all(row["email"] not in run.said for row in ROWS), "a log has a withheld value", UPLOAD
+        )
+        self.done["upload target" if run.success else "upload target refused"] += 1
+
+    def _has_emails(self, target):
+        with duckdb.connect(self.place / "targets/targets.duckdb") as database:
+            try:
+                stored = str(database.execute(f"from {target}_out.targeted").fetchall())
+            except duckdb.CatalogException:
+                return False
+        return any(row["email"] in stored for row in ROWS)
+
+    def _write_project(self, *, is_versioned):
+        if is_versioned == self.is_versioned:
+            return
+        self.is_versioned = is_versioned
+        outputs = {
+            name: {"type": "duckdb", "path": "targets.duckdb", "schema": name} for name in ("prod", "dev")
+        }
+        values = ", ".join(str(tuple(row.values())) for row in ROWS)
+        files = {
+            "profiles.yml": json.dumps({"study": {"target": "prod", "outputs": outputs}}),
+            "models/targeted.sql": "{{ config(materialized='table', schema='out') }}"
+            f" select * from (values {values}) people({', '.join(ROWS[0])})",
+            "models/versions.yml": VERSIONS if is_versioned else "models: []",
+        }
+        dbt_locations.write_project(self.place / "targets", files)
+
+    def _build_definitions(self, target, sent):
+        folder = self.place / "targets"
+
+        @dbt_assets(manifest=json.loads((folder / "target/manifest.json").read_text()))
+        def models(context, dbt: DbtCliResource):
+            yield from dbt.cli(["run"], context=context).stream()
+
+        @dg.asset(key=UPLOAD.split("/"), deps=[dg.AssetKey(EXPORT.split("/"))])
+        def upload() -> None:
+            sent.append(self._has_emails("prod"))
+
+        resources = {"dbt": DbtCliResource(folder, dbt_executable=DBT, target=target)}
+        definitions = dg.Definitions([models, upload], resources=resources)
+        return govern(definitions, home=self.place / "clinic", purpose="research", wait_max_s=3.0)
