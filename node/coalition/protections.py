@@ -27,6 +27,7 @@ from comity.attestation.policy.satisfiability import (
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, globs_overlap
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.problems import format_truncated_list
+from comity.node.derived_state.export_entries import is_retired
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation, OutcomeKind
@@ -53,6 +54,7 @@ DROPPED: Final = "dropped"
 GOVERN_PHRASE: Final = "govern it"
 _WILDCARD_PLACEHOLDER: Final = "any-other"
 """The text that replaces a `*` when an example asset ID is built from a pattern."""
+_WITHHOLD_PREFIX: Final = "withhold "
 _WILDCARDS_LISTED_MAX: Final = 3
 _THRESHOLDS: Final = ("rows", "least")
 
@@ -239,7 +241,7 @@ class AssetProtections:
             for name in weaker.columns
             if not export_settings.is_allowlisted(name) and not other.is_masked_or_dropped(name)
         ]:
-            yield f"withhold {_format_column_list(added)}"
+            yield f"{_WITHHOLD_PREFIX}{_format_column_list(added)}"
         if personal := [name for name in weaker.personal if fold_case(name) not in export_settings.personal]:
             yield f"block personal data in {_format_column_list(personal)}"
         if plain := [
@@ -383,7 +385,20 @@ class PolicyComparison:
         )
 
     def list_lost_protections(self, asset: str) -> list[str]:
-        return self._diff_protections(self.before, self.after, asset)
+        lost = self._diff_protections(self.before, self.after, asset)
+        if self._find_first_allowlist(asset):
+            # The export was blocked only until someone listed its columns, so this is the expected next step.
+            return [phrase for phrase in lost if not phrase.startswith(_WITHHOLD_PREFIX)]
+        return lost
+
+    def _find_first_allowlist(self, asset: str) -> tuple[str, ...]:
+        """Return the new allowlist of an export that was waiting for its first one, or else an empty tuple."""
+        old, new = self.before.find_entry(asset), self.after.find_entry(asset)
+        if not (old and old.export and new and new.export) or is_retired(old):
+            return ()
+        return (
+            () if old.export.columns or old.export.any_column or old.export.withheld else new.export.columns
+        )
 
     def list_gained_protections(self, asset: str) -> list[str]:
         return self._diff_protections(self.after, self.before, asset)
@@ -403,7 +418,9 @@ class PolicyComparison:
         if entry and masked:
             effects = AssetProtections.from_rules(self.after.rules, entry, asset, self.classes)
             dropped = [f"drop {name}" for name in masked if effects.is_dropped(escape_column_name(name))]
-        return list(dict.fromkeys([*self.list_gained_protections(asset), *new, *dropped]))
+        allowlist = self._find_first_allowlist(asset)
+        first = [f"write only {_format_column_list(allowlist)}"] if allowlist else []
+        return list(dict.fromkeys([*first, *self.list_gained_protections(asset), *new, *dropped]))
 
     def find_widened_permit_rules(self) -> list[str]:
         """Return the IDs of the new policy's `permit` rules that may allow more than the old policy's rules."""

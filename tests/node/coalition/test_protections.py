@@ -44,3 +44,25 @@ def test_lost_withdrawal_period_is_not_worded_as_guarantee(tmp_path):
         policies.append(read_policy(file).policy)
     (lost,) = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
     assert lost.endswith("gone, with withdrawals taking effect within 30 days")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_lost"),
+    [
+        ("", 'keep = ["id"]', False),
+        ("", 'keep = ["id"]\nmask = ["email"]', False),
+        ("", 'keep = ["id"]\nkeep_personal = ["email"]', True),
+        ("", 'keep = ["*"]', True),
+        ('withhold = ["id"]', 'keep = ["id"]', True),
+        ('keep = ["id"]', 'keep = ["id", "plan"]', True),
+    ],
+)
+def test_first_allowlist_is_not_a_lost_protection(tmp_path, before, after, is_lost):
+    file, policies = tmp_path / "policy.toml", []
+    header = 'closed = ["outgoing"]\n[column_classes]\npersonal = ["*email"]\n'
+    for lines in (before, after):
+        file.write_text(f'{header}[[assets]]\npattern = "*/export"\ndata_class = "outgoing"\n{lines}\n')
+        policies.append(read_policy(file).policy)
+    comparison = PolicyComparison(*policies)
+    assert bool(comparison.list_lost_protections(f"{SOUTH}/export")) == is_lost
+    assert is_lost or comparison.list_added_or_changed_protections(f"{SOUTH}/export")
