@@ -21,7 +21,7 @@ from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.table_terms import DEFAULT_POOLING_ENTRIES
 from comity.node.coalition.typo_warnings import is_name_mistyped
-from comity.node.derived_state.export_entries import EXCEPTION, RETIRED
+from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, UNREVIEWED
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.serialization.toml_document import KeyPath
@@ -111,7 +111,7 @@ def collect_column_class_uses(source: PolicySource, others: Sequence[Policy]) ->
 def find_misspelled_classes(source: PolicySource, others: Sequence[Policy]) -> list[ClassTypo]:
     """Return the likely misspelled classes in a policy file. `others` are the other policies of the same epoch."""
     data, columns = collect_data_class_uses(source, others), collect_column_class_uses(source, others)
-    data.ruled.update((EXCEPTION, RETIRED))
+    data.ruled.update((EXCEPTION, RETIRED, UNREVIEWED))
     recognized: list[ClassUse] = [
         (("recognises", position, "classes"), name)
         for position, entry in enumerate(source.policy.recognises)

@@ -31,6 +31,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
+from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.messages.commands import add_coalition_option
 from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -55,7 +56,8 @@ RULES_FILE: Final = "policy.cedar"
 TAXONOMY_FILE: Final = "taxonomy.toml"
 ENTRIES_MAX: Final = 1_000
 """The maximum number of generated entries. A policy can have at most 1,024."""
-
+_DETAILED_EXPORTS_MAX: Final = 20
+"""The number of exports up to which each one gets its own commented entry in a closed policy."""
 
 EXPORT_PREFIXES: Final = ("exports", "outgoing")
 """Key prefixes for exports. The first prefix under which the project reads no external asset gets an entry, so that the
@@ -97,6 +99,10 @@ _ENTRIES_HEADER: Final = """\
 # Each asset uses the first entry whose pattern matches it, so put specific entries above broader patterns.
 # `internal` data stays within your organization, and `outgoing` data is exported.
 # To transform or remove a column, add a line to the entry, such as mask = { email = "hidden" } or drop = ["notes"].
+"""
+_UNREVIEWED_COMMENT: Final = f"""\
+# `{UNREVIEWED}` assets are listed by name, because a wildcard would also match tables that the project only
+# reads. Comity warns if one of them may be an export, until you change its class to "internal" or "outgoing".
 """
 _NO_TABLE_COMMENT: Final = (
     "Its step returns no table to Comity, so it runs only if every input is an export with `keep`."
@@ -244,7 +250,7 @@ class AssetProposal:
         comments = "".join(f"# {_sanitize_comment(line)}\n" for line in self._iter_comments())
         names = self.list_entry_personal_columns(listed_keys)
         classes_line = f"column_classes = {{ personal = [{', '.join(map(quote_toml_string, names))}] }}\n"
-        data_class = "outgoing" if self.is_outgoing else "internal"
+        data_class = "outgoing" if self.is_outgoing else UNREVIEWED if self.is_closed else "internal"
         return comments + _format_basic_entry(self.table.asset, data_class) + (classes_line if names else "")
 
     def _iter_comments(self) -> Iterator[str]:
@@ -503,6 +509,8 @@ def _format_entries(
     entries = [
         p.format_entry(listed_keys) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)
     ]
+    if is_closed and len(notable) > _DETAILED_EXPORTS_MAX:
+        entries = _format_many_exports(notable, others)
     if prefixes:
         exports = f"{prefixes[0]}/**"
         entries.append(
@@ -510,13 +518,16 @@ def _format_entries(
             f"{_format_basic_entry(exports, 'outgoing')}"
         )
         covered.add(exports)
-    last = len(entries)
+    last, comment = len(entries), _UNREVIEWED_COMMENT
     for path in (path for path in others if path not in covered):
         if reason := suggest_export(path) if is_closed else "":
             entries.append(
                 f"# The assets under this path are probably exports ({reason}).\n"
                 f"{_format_basic_entry(path, 'outgoing')}"
             )
+        elif is_closed and path in written:
+            entries.append(comment + _format_basic_entry(path, UNREVIEWED))
+            comment = ""
         else:
             entries.append(_format_basic_entry(path))
     if len(entries) > ENTRIES_MAX:
@@ -525,6 +536,20 @@ def _format_entries(
             *retained,
             f"# {omitted} more assets have no entry because the policy has reached its entry limit.\n",
         ]
+    return entries
+
+
+def _format_many_exports(exports: Iterable[AssetProposal], paths: Iterable[str]) -> list[str]:
+    """Format entries for the exports that no export folder in `paths` covers, with one comment for each reason."""
+    folders = tuple(path.removesuffix("**") for path in paths if path.endswith("**") and suggest_export(path))
+    entries, reason = list[str](), ""
+    for export in sorted(exports, key=lambda proposal: proposal.export_reason):
+        if not export.table.asset.startswith(folders):
+            is_first, reason = export.export_reason != reason, export.export_reason
+            comment = f"# Each of the following assets is probably an export ({_sanitize_comment(reason)}).\n"
+            entries.append(
+                (comment if is_first else "") + _format_basic_entry(export.table.asset, "outgoing")
+            )
     return entries
 
 
@@ -554,7 +579,7 @@ def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> 
         entries.append(
             proposal.format_entry(_WILDCARD_KEYS)
             if proposal is not None
-            else _format_basic_entry(table.asset)
+            else _format_basic_entry(table.asset, UNREVIEWED if is_closed else "internal")
         )
         added += [proposal] if proposal is not None else []
     restricted = any(proposal.is_outgoing for proposal in added)

@@ -17,7 +17,12 @@ from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
 from comity.node.coalition.protections import DROPPED, get_column_classes
 from comity.node.coalition.warnings import FileWarning, build_file_warning, build_key_warning
-from comity.node.derived_state.export_entries import has_wildcard, is_internal_wildcard, is_retired
+from comity.node.derived_state.export_entries import (
+    UNREVIEWED,
+    has_wildcard,
+    is_internal_wildcard,
+    is_retired,
+)
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
@@ -106,7 +111,10 @@ class ProjectComparison:
         return bool(self._document.values["assets"][position].keys() - {"pattern", "data_class"})
 
     def _is_protective_entry(self, position: int) -> bool:
-        return self._policy.assets[position].data_class != "internal" or self._has_entry_settings(position)
+        return self._policy.assets[position].data_class not in (
+            "internal",
+            UNREVIEWED,
+        ) or self._has_entry_settings(position)
 
     def _find_stale_entries(self) -> Iterator[FileWarning]:
         for position in filter(self._is_protective_entry, self._stale_entries):

@@ -13,6 +13,8 @@ EXCEPTION: Final = "internal/exception"
 """The data class of assets that are deliberately exempt from an export pattern."""
 RETIRED: Final = "internal/retired"
 """The data class of a deleted or renamed asset."""
+UNREVIEWED: Final = "internal/unreviewed"
+"""The data class of an asset that has an exact entry only because a wildcard would also match an external asset."""
 
 
 def is_retired(entry: AssetRule) -> bool:
@@ -33,7 +35,15 @@ def has_wildcard(pattern: str) -> bool:
     return "*" in AssetName.from_id(pattern).path
 
 
+def is_default_entry(pattern: str, data_class: str) -> bool:
+    """Check whether an entry only provides a default, instead of recording a decision about one asset."""
+    return has_wildcard(pattern) or data_class == UNREVIEWED
+
+
 def is_internal_wildcard(entry: AssetRule) -> bool:
+    """Check whether an entry makes assets `internal` by default. An unreviewed entry counts as a wildcard."""
     return (
-        entry.export is None and has_wildcard(entry.pattern) and is_class_within(entry.data_class, "internal")
+        entry.export is None
+        and is_default_entry(entry.pattern, entry.data_class)
+        and is_class_within(entry.data_class, "internal")
     )

@@ -23,7 +23,7 @@ from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COM
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.export_entries import has_wildcard
+from comity.node.derived_state.export_entries import has_wildcard, is_default_entry
 from comity.node.derived_state.returned_columns import list_profiled_columns
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.messages.escaping import quote_for_shell
@@ -112,7 +112,7 @@ def _is_explicit_export_decision(rule: AssetRule) -> bool:
         return True
     if is_class_within(rule.data_class, OUTGOING):
         return True
-    return "*" not in path or bool(detect_export(path))
+    return not is_default_entry(rule.pattern, rule.data_class) or bool(detect_export(path))
 
 
 def get_column_allowlist(

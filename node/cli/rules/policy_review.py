@@ -54,7 +54,7 @@ from comity.node.coalition.shared_policy_file import (
     regenerate_policy_files,
 )
 from comity.node.coalition.warnings import FileWarning
-from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard
+from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, is_default_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import write_file
 from comity.node.signing.context import SigningContext
@@ -202,7 +202,7 @@ def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) ->
     remaining = {
         asset: columns
         for asset, columns in exports.unclassified.items()
-        if has_wildcard(policy.find_entry(asset).get("pattern", "*/**"))
+        if not (entry := policy.find_entry(asset)) or is_default_entry(entry["pattern"], entry["data_class"])
     }
     return replace(exports, unclassified=remaining)
 

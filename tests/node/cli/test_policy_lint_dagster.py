@@ -141,3 +141,14 @@ def test_lint_loads_every_code_location(tmp_path):
     assert unclassified["message"].startswith("partner_people has no policy entry")
     (tmp_path / "b.py").write_text("import missing_package")
     assert "b.py did not load" in run_comity(*command, status=2).errors
+
+
+def test_large_proposal_is_short_and_leaves_unreviewed_assets_unclassified(tmp_path):
+    exports = [f"marts/external/t{number}" for number in range(110)] + ["reports/a_export"]
+    tables = [ProjectAsset(name, columns=["email"]) for name in (*exports, "reports/people")]
+    source = propose(tmp_path, tables, ["reports/source"])
+    assert len((tmp_path / "policy.toml").read_text().splitlines()) < 70
+    assert all(source.policy.find_entry(f"a.example/{name}").export for name in exports)
+    assert lint(source, *tables)["asset_unclassified"].startswith("reports/people")
+    assert propose_policy_additions(source.policy, tables) == ("", "")
+    run_comity("policy", "lint", tmp_path / "policy.toml", "--strict")
