@@ -16,9 +16,10 @@ from comity.dagster_bridge.introspection.asset_facts import collect_output_and_u
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
 from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
-from comity.node.client import CodedReason
+from comity.node.client import CodedReason, NodeClient
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import WriteRefused
+from comity.steps.node_access.retrying_client import RetryingClient
 
 RESERVED_PREFIX: Final = "comity/"
 """The prefix of the metadata keys that describe a materialization's decision. Only Comity may set these keys."""
@@ -32,11 +33,18 @@ class StepResultInspector:
         step: The governed step, or `None` if no policy covers the step.
         is_any_governed: Returns whether any of the given assets is on the node's list of governed assets, or `None` if
             there is no list.
+        audit_client: The step's client, if the step is in audit mode.
     """
 
     context: StepExecutionContext
     step: GovernedStep | None
     is_any_governed: Callable[[frozenset[str]], bool | None]
+    audit_client: NodeClient | None = None
+
+    def summarize_warnings(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that combines the warnings about a step's unclassified outputs into one."""
+        client = self.step.client if self.step is not None else self.audit_client
+        return client.summarize_warnings() if isinstance(client, RetryingClient) else contextlib.nullcontext()
 
     @raise_as_dagster_failures()
     def inspect_result(self, result: object) -> object:

@@ -12,6 +12,9 @@ from comity.node.client.column_schemas import ColumnShape
 from comity.node.client.stored_data_responses import StoredDataWarning
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 
+UNCLASSIFIED_MARKER: Final = " is unclassified:"
+"""The text after the asset's name in the node's warning. Steps use it to combine these warnings, so don't reword it."""
+
 ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """How a policy treats an export, ordered from strictest to most permissive.
 

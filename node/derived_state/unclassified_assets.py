@@ -10,7 +10,7 @@ An asset is unclassified if all of the following are true:
 from __future__ import annotations
 
 from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
-from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.export_schemas import UNCLASSIFIED_MARKER, ReturnedColumns
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
@@ -119,10 +119,10 @@ def _format_warning(core: CoalitionCore, asset: str, columns: list[str]) -> list
         return []
     pattern = quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}")
     warning = (
-        f"{format_local_asset_name(core, asset)} is unclassified:"
+        f"{format_local_asset_name(core, asset)}{UNCLASSIFIED_MARKER}"
         f" its step handles personal columns ({format_truncated_list(columns)}), no"
-        " known asset reads it, and it has no policy entry of its own. If it is an export, no allowlist protects it."
-        f' Add an entry with pattern = {pattern} and data_class = "outgoing" or "internal" above the wildcards,'
+        " known asset reads it, and it is internal only by default. If it is an export, no allowlist protects it."
+        f' Give it an entry with pattern = {pattern} and data_class = "outgoing" or "internal" above the wildcards,'
         " and publish the policy."
     )
     return [warning]

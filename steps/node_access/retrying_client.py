@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import Final
 
 from comity.node.client import (
@@ -23,8 +24,10 @@ from comity.node.client import (
     NodeTimeoutError,
     NodeUnreachableError,
 )
+from comity.node.client.export_schemas import REVIEW_COMMAND, UNCLASSIFIED_MARKER
 from comity.node.client.node_client import RESPONSE_BYTES_MAX
 from comity.node.client.node_errors import WorkloadUnverifiedError
+from comity.node.client.problems import format_truncated_list
 from comity.steps.node_access.attesting_client import AttestingClient
 
 NODE_WAIT_S_MIN: Final = 60.0
@@ -60,6 +63,7 @@ class RetryingClient(AttestingClient):
         self._notify: Callable[[str], None] | None = None
         self._outage_started_at: float | None = None
         self._warned: set[str] = set()
+        self._unclassified: dict[str, str] | None = None
 
     def enable_retries(self, notify: Callable[[str], None]) -> None:
         """Start retrying requests during node outages, and report each wait to `notify`.
@@ -70,7 +74,28 @@ class RetryingClient(AttestingClient):
 
     def warn(self, text: str) -> None:
         """Show a nonfatal warning to the user who runs the step."""
-        (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+        asset, marker, _ = text.partition(UNCLASSIFIED_MARKER)
+        if marker and self._unclassified is not None:
+            self._unclassified[asset] = text
+        else:
+            (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+
+    @contextmanager
+    def summarize_warnings(self) -> Generator[None]:
+        """Collect the warnings about unclassified assets, and show them as one when the block exits."""
+        self._unclassified = collected = dict[str, str]()
+        try:
+            yield
+        finally:
+            self._unclassified = None
+            if len(collected) == 1:
+                self.warn(*collected.values())
+            elif collected:
+                self.warn(
+                    f"{len(collected)} assets are unclassified: {format_truncated_list(sorted(collected))}. They"
+                    " have personal columns, and no known asset reads them. If they are exports, no allowlist"
+                    f" protects them. To list and classify them, run `{REVIEW_COMMAND}`."
+                )
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a materialization, logging each of the node's warnings only once across the step's partitions."""
