@@ -34,6 +34,7 @@ from comity.node.client.column_schemas import (
     ComparedColumns,
     ContactColumns,
 )
+from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import (
     DeletionRequest,
@@ -116,6 +117,7 @@ from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.node.views.expiry_warnings import list_expiry_warnings
 from comity.node.views.stored_data import list_input_warnings
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.errors import StoreError
 
 AUDIT_MODE_PREPARE_TIMEOUT_S: Final = 1.0
@@ -249,6 +251,33 @@ async def look_up_column_classes(at: NodeContextParam, body: ColumnClassesReques
     """Look up the classes of an asset's columns."""
     await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
     return await at.call_and_respond(find_column_classes, at.core, body)
+
+
+@routes.post("/dbt-declarations", list[str])
+async def check_dbt_declarations(at: NodeContextParam, body: DbtDeclarationsRequest) -> Response:
+    """Warn, once per run, about dbt class declarations and policy entries that have no effect."""
+    from comity.node.coalition.ineffective_declarations import DeclarationChecker, format_run_warnings
+
+    def read_policies_and_recorded_sources() -> tuple[list[Policy], list[str]]:
+        cores = sorted(at.core.coalitions.list_active_cores(), key=lambda core: not core.is_sole_member)
+        sources = (resolve_asset_id(at.core, table.asset) for table in body.tables if table.is_source)
+        # A source has versions if a script or another code location loads it under the policy.
+        recorded = [
+            asset
+            for asset in sources
+            if any(core.store.list_versions(core.coalition, asset, 0, 1) for core in cores)
+        ]
+        return [bundle.policy for core in cores for bundle in core.policies], recorded
+
+    policies, recorded = await at.service.call(read_policies_and_recorded_sources)
+    member, others = at.dependencies.config.member, [*body.other_assets, *recorded]
+    # Compare outside the worker thread, because votes wait for that thread.
+    warnings = await trio.to_thread.run_sync(
+        lambda: format_run_warnings(
+            [DeclarationChecker(policy, body.tables, member, others) for policy in policies]
+        )
+    )
+    return build_json_response(at.project_rules.filter_run_warnings(body.run, warnings))
 
 
 @routes.post("/reads", ReadResponse)

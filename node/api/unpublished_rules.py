@@ -89,10 +89,12 @@ class ProjectPolicyChecker:
 
         Only Dagster shares one log among the steps of a run, so for other orchestrators every warning is returned.
         """
-        if step.orchestrator != "dagster":
-            return warnings
-        new = [text for text in warnings if hash((step.run, text)) not in self._reported_warnings]
-        self._reported_warnings.extend(hash((step.run, text)) for text in new)
+        return self.filter_run_warnings(step.run, warnings) if step.orchestrator == "dagster" else warnings
+
+    def filter_run_warnings(self, run: str, warnings: list[str]) -> list[str]:
+        """Return the warnings that no earlier step of a run has received."""
+        new = [text for text in warnings if hash((run, text)) not in self._reported_warnings]
+        self._reported_warnings.extend(hash((run, text)) for text in new)
         return new
 
     def _iter_typo_warnings(self, core: CoalitionCore, step: StepRequest) -> Iterator[str]:

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         ComparedColumns,
         ContactColumns,
     )
+    from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
     from comity.node.client.export_schemas import ExportsResponse, ReturnedColumns
@@ -355,6 +356,10 @@ class NodeClient:
         from comity.node.client.relation_schemas import RelationsResponse
 
         return self._post("/v1/relations", form, RelationsResponse)
+
+    def check_dbt_declarations(self, request: DbtDeclarationsRequest) -> list[str]:
+        """Return warnings about the dbt class declarations and policy entries that have no effect."""
+        return self._post("/v1/dbt-declarations", request, list[str])
 
     def list_unknown_records(self, records: list[str]) -> list[str]:
         """Return the IDs in `records` that the node doesn't store, for example because it was restored."""

@@ -20,7 +20,7 @@ from comity.node.client.export_detection import ProjectAsset
 from comity.node.coalition.export_settings import CLASS_PREFIX
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
-from comity.node.coalition.policy_dbt_comparison import PolicyEntryIndex
+from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
 from comity.node.coalition.typo_warnings import is_one_edit_apart
 from comity.node.coalition.warnings import FileWarning, build_key_warning

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.policy.count_lint import (
+    RuleObligation,
     get_min_count_columns,
     lint_unchecked_count,
     lint_uncounted_persons,
@@ -23,25 +24,30 @@ from comity.attestation.policy.count_lint import (
     looks_like_count,
 )
 from comity.attestation.policy.masking_lint import list_obligation_columns
-from comity.attestation.policy.releases import is_class_within
+from comity.attestation.policy.satisfiability import is_satisfiable_for_assets
 from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.coalition.dbt_enforceability import can_count_individuals, list_enforcement_problems
-from comity.node.coalition.governance_files import FILE_BYTES_MAX
+from comity.node.coalition.governance_files import PolicySource
+from comity.node.coalition.ineffective_declarations import (
+    DeclarationChecker,
+    PolicyDbtDifference,
+    format_model_label,
+)
+from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.warnings import FileWarning, build_key_warning
-from comity.node.node_dir.private_files import read_file, read_toml
+from comity.node.node_dir.private_files import read_file
+from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, list_dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import (
     AssetName,
     escape_column_name,
-    has_member_prefix,
     split_asset_name,
 )
-from comity.protocol.serialization.toml_document import KeyPath
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """The maximum size of a dbt manifest, which is enough for tens of thousands of models."""
@@ -51,16 +57,12 @@ _TYPO_CHARS_MIN: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class _PolicyDbtDifference:
-    key: KeyPath
-    code: str
-    message: str
-    hint: str
-    model: str = ""
-    column: str = ""
+class DbtProject:
+    tables: list[DbtTable]
+    declarations: list[DbtDeclaration]
 
 
-def read_dbt_project(path: Path) -> list[DbtTable]:
+def read_dbt_project(path: Path) -> DbtProject:
     """Read the tables of a dbt project, given the project directory or its manifest file.
 
     Raises:
@@ -73,7 +75,8 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
         )
     data, _ = read_file(file, MANIFEST_BYTES_MAX)
     try:
-        return list_dbt_tables(msgspec.json.decode(data))
+        manifest = msgspec.json.decode(data)
+        return DbtProject(list_dbt_tables(manifest), read_dbt_declarations(manifest))
     except msgspec.DecodeError as exc:
         raise ConfigError(f"{file} is not a dbt manifest, because it is not valid JSON: {exc}") from exc
     except ConfigError as exc:
@@ -84,13 +87,14 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
 
 
 def compare_with_dbt(
-    file: Path, policy: Policy, tables: Sequence[DbtTable], member: str | None
+    source: PolicySource, project: DbtProject, member: str | None, other_assets: Collection[str] = ()
 ) -> tuple[list[FileWarning], list[str]]:
     """Compare a policy's asset entries with the tables of a dbt project.
 
     Args:
         member: the organization that owns the project. If it is `None`, the organization prefix of each asset pattern
             is ignored.
+        other_assets: the assets that are known to be written without dbt.
 
     Returns:
         A list of warnings and a list of unused patterns. There is one warning for each difference. Each warning
@@ -98,51 +102,35 @@ def compare_with_dbt(
             the project, but gets no warning because it is probably for assets that are created without dbt.
 
     Raises:
-        `ConfigError`: if the policy can't be read, or the project's `meta.comity` declares anything other than a data
-            class.
+        `ConfigError`: if the project's `meta.comity` declares anything other than a data class.
     """
-    document, entries = read_toml(file, FILE_BYTES_MAX), PolicyEntryIndex(policy.list_entries(), member)
+    policy, tables = source.policy, project.tables
+    document, entries = source.lines.document, PolicyEntryIndex(policy.list_entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
-    differences: list[_PolicyDbtDifference] = []
+    differences: list[PolicyDbtDifference] = []
     for table in tables:
         declared, asset = _read_declared_classes(table), entries.to_asset_id(table.asset)
         index = entries.find_matching_entry(asset)
         if index is not None:
             governed[index].append(table)
             differences += _find_class_differences(index, entries.rules[index], table, declared, asset)
-        elif declared:
-            column, data_class = next(iter(declared.items()))
-            message = (
-                f"{_format_model_label(table, column)} is classified as {data_class} in dbt, but no policy pattern"
-                f" matches {asset}"
-            )
-            hint = "add an [[assets]] entry that matches this asset"
-            differences.append(
-                _PolicyDbtDifference(("assets",), "dbt_ungoverned", message, hint, table.id, column)
-            )
-    obligations = _group_obligations_by_entry(policy)
+    obligations = _group_obligations_by_entry(source)
     for index, group in governed.items():
-        differences += _find_columns_missing_from_contracts(index, entries.rules[index], group)
-        differences += _find_group_size_problems(
-            index, entries.rules[index], group, obligations.get(index, ())
-        )
-        differences += _find_type_changes(index, entries.rules[index], group, obligations.get(index, ()))
-        differences += (
-            _PolicyDbtDifference(
-                ("assets", index),
-                "dbt_not_enforceable",
-                message,
-                "change the model or this entry",
-                table.id,
-                column,
-            )
-            for table in group
-            for column, message in list_enforcement_problems(
-                table, entries.rules[index], obligations.get(index, ())
-            )
-        )
+        rule = entries.rules[index]
+        differences += _find_columns_missing_from_contracts(index, rule, group)
+        for table in group:
+            asset = entries.to_asset_id(table.asset)
+            differences += _find_obligation_problems(index, rule, table, asset, obligations.get(index, ()))
+    checker = DeclarationChecker(policy, project.declarations, member, other_assets)
+    reported = {
+        (difference.model, difference.column) for difference in differences if difference.key[-1] == "columns"
+    }
+    differences += (p for p in checker.find_ineffective_classes() if (p.model, p.column) not in reported)
+    ineffective = list(checker.find_ineffective_entries())
     unmatched = dict(_find_unmatched_patterns(entries, tables))
-    differences += filter(None, unmatched.values())
+    for difference in ineffective:
+        unmatched.pop(entries.rules[int(difference.key[1])].pattern, None)
+    differences += (*ineffective, *filter(None, unmatched.values()))
     warnings = [
         build_key_warning(document, difference.key, difference.code, difference.message, difference.hint)
         | {"model": difference.model, "model_column": difference.column}
@@ -192,52 +180,40 @@ def _read_declared_classes(table: DbtTable) -> dict[str, str]:
                 classes[column] = msgspec.convert(meta["comity"], DbtComityMeta).data_class
             except msgspec.ValidationError as exc:
                 text = (
-                    f"Invalid meta.comity for {_format_model_label(table, column)} in dbt. Expected a mapping such as"
+                    f"Invalid meta.comity for {format_model_label(table.id, column)} in dbt. Expected a mapping such as"
                     " {data_class: health}"
                 )
                 raise ConfigError(f"{text}: {exc}") from exc
     return classes
 
 
-def _format_model_label(table: DbtTable, column: str) -> str:
-    return f"column {column} of {table.id}" if column else table.id
-
-
 def _find_class_differences(
     index: int, rule: AssetRule, table: DbtTable, declared: Mapping[str, str], asset: str
-) -> Iterator[_PolicyDbtDifference]:
+) -> Iterator[PolicyDbtDifference]:
     """Yield the differences in classification between a dbt table and its policy entry.
 
     A difference is either a class that dbt and the policy disagree on, or a dbt column that is missing from the entry's
     `columns` list.
     """
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
-    if "" in declared and not is_class_within(rule.data_class, declared[""]):
-        message = (
-            f"{table.id} is classified as {declared['']} in dbt, but as {rule.data_class} in this policy"
-        )
-        hint = f"use {declared['']} in {entry}, or correct the dbt project"
-        yield _PolicyDbtDifference(
-            ("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id
-        )
     key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
         dbt_class, policy_class = declared.get(column), listed.get(escape_column_name(column))
-        label = _format_model_label(table, column)
+        label = format_model_label(table.id, column)
         if policy_class is not None:
             if dbt_class not in (None, policy_class):
                 message = f"{label} is classified as {dbt_class} in dbt, but as {policy_class} in this policy"
                 hint = f"use {dbt_class} in {entry}, or correct the dbt project"
-                yield _PolicyDbtDifference(key, "dbt_class_differs", message, hint, table.id, column)
+                yield PolicyDbtDifference(key, "dbt_class_differs", message, hint, table.id, column)
         elif listed and (dbt_class or table.contract):
             message = f"{label} is not listed in this entry, so it will be withheld"
             hint = f"list the column {f'as {dbt_class}' if dbt_class else 'with its class'} in {entry}"
-            yield _PolicyDbtDifference(key, "dbt_column_unlisted", message, hint, table.id, column)
+            yield PolicyDbtDifference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
 def _find_columns_missing_from_contracts(
     index: int, rule: AssetRule, tables: Sequence[DbtTable]
-) -> Iterator[_PolicyDbtDifference]:
+) -> Iterator[PolicyDbtDifference]:
     """Report each column that a policy entry lists although none of the entry's dbt tables has that column.
 
     The check runs only if every dbt table that matches the entry has a dbt contract.
@@ -251,20 +227,39 @@ def _find_columns_missing_from_contracts(
             )
             hint = "remove the column from this entry, or add it to the contract"
             key = ("assets", index, "columns")
-            yield _PolicyDbtDifference(key, "dbt_column_missing", message, hint, tables[0].id, column)
+            yield PolicyDbtDifference(key, "dbt_column_missing", message, hint, tables[0].id, column)
 
 
-def _group_obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
-    by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy)):
-        if demand.entry is not None:
-            by_entry[demand.entry[0]].append(demand.obligation)
+def _group_obligations_by_entry(source: PolicySource) -> dict[int, list[RuleObligation]]:
+    by_entry: defaultdict[int, list[RuleObligation]] = defaultdict(list)
+    for demand in list_rule_obligations(source.policy.rules, PolicyNames.from_policy(source.policy)):
+        # A rule that was generated from an entry's setting applies only to that entry.
+        pattern = source.lines.patterns.get(demand.parsed_rule.rule.id)
+        if demand.entry is not None and pattern in (None, demand.entry[1].pattern):
+            by_entry[demand.entry[0]].append(demand)
     return by_entry
+
+
+def _find_obligation_problems(
+    index: int, rule: AssetRule, table: DbtTable, asset: str, demands: Iterable[RuleObligation]
+) -> Iterator[PolicyDbtDifference]:
+    """Check a table against those of its entry's obligations whose rules can match the table's asset."""
+    obligations = [
+        demand.obligation
+        for demand in demands
+        # If the organization is unknown, a rule that mentions a domain may or may not match.
+        if asset.startswith("*/") or is_satisfiable_for_assets([asset], demand.parsed_rule.policy)
+    ]
+    yield from _find_group_size_problems(index, rule, [table], obligations)
+    yield from _find_type_changes(index, rule, [table], obligations)
+    for column, message in list_enforcement_problems(table, rule, obligations):
+        hint = "change the model or this entry"
+        yield PolicyDbtDifference(("assets", index), "dbt_not_enforceable", message, hint, table.id, column)
 
 
 def _find_group_size_problems(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
-) -> Iterator[_PolicyDbtDifference]:
+) -> Iterator[PolicyDbtDifference]:
     """Report the dbt tables in which a policy's minimum group size rule may count the wrong thing.
 
     Two cases are reported:
@@ -287,7 +282,7 @@ def _find_group_size_problems(
         )
         if problem := next(filter(None, problems), None):
             code, message, hint = problem
-            yield _PolicyDbtDifference(
+            yield PolicyDbtDifference(
                 ("assets", index), code, f"{table.id}: {message}", hint, table.id, column
             )
         classes = dict.fromkeys(
@@ -298,12 +293,12 @@ def _find_group_size_problems(
         )
         if problem := next(filter(None, problems), None):
             code, message, hint = problem
-            yield _PolicyDbtDifference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
+            yield PolicyDbtDifference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
 
 
 def _find_type_changes(
     index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
-) -> Iterator[_PolicyDbtDifference]:
+) -> Iterator[PolicyDbtDifference]:
     """Yield a difference for each column whose type after pseudonymization or generalization differs from dbt's."""
     for obligation in obligations:
         generalized = {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
@@ -323,14 +318,14 @@ def _find_type_changes(
                         f" {new_type}, but the dbt project declares it as {declared_type}"
                     )
                     hint = f"set `data_type: {'bigint' if new_type == 'integer' else new_type}` in dbt"
-                    yield _PolicyDbtDifference(
+                    yield PolicyDbtDifference(
                         ("assets", index), "type_changes", message, hint, table.id, name
                     )
 
 
 def _find_unmatched_patterns(
     entries: PolicyEntryIndex, tables: Sequence[DbtTable]
-) -> Iterator[tuple[str, _PolicyDbtDifference | None]]:
+) -> Iterator[tuple[str, PolicyDbtDifference | None]]:
     """Yield each policy pattern that matches no dbt table, paired with a problem to report or with `None`.
 
     A problem is reported only if the pattern is clearly meant for dbt. That is the case if the pattern refers to a
@@ -358,7 +353,7 @@ def _find_unmatched_patterns(
         message = f"{pattern} doesn't match anything in the dbt project"
         yield (
             pattern,
-            _PolicyDbtDifference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint),
+            PolicyDbtDifference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint),
         )
 
 
@@ -372,51 +367,3 @@ def _list_typo_variants(name: str) -> list[str]:
     Two names that have a variant in common differ by a single typo.
     """
     return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _TYPO_CHARS_MIN)]
-
-
-class PolicyEntryIndex:
-    """An index of a policy's `[[assets]]` entries, for matching them against one organization's dbt project."""
-
-    def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:
-        self.rules = rules
-        self._member = member or "*"
-        self._patterns = [
-            rule.pattern if member else _replace_member_with_wildcard(rule.pattern) for rule in rules
-        ]
-        # Most patterns match exactly one asset, so they can be looked up without a search.
-        self._exact = {p: i for i, p in reversed([*enumerate(self._patterns)]) if not p.endswith("*")}
-        self._wildcards = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
-
-    def to_asset_id(self, asset: str) -> str:
-        """Convert an asset's Dagster name to its full ID, adding the member prefix if it is missing."""
-        return asset if has_member_prefix(asset) else f"{self._member}/{asset}"
-
-    def find_matching_entry(self, asset: str) -> int | None:
-        """Return the index of the first policy entry whose pattern matches `asset`, or `None`."""
-        indexes = [
-            self._exact[name] for name in (asset, _replace_member_with_wildcard(asset)) if name in self._exact
-        ]
-        indexes += [index for index, pattern in self._wildcards if matches_pattern(pattern, asset)][:1]
-        return min(indexes, default=None)
-
-    def has_exact_entry(self, asset: str) -> bool:
-        """Check whether the policy has an entry for exactly this asset, as opposed to a wildcard that matches it."""
-        return not self._exact.keys().isdisjoint(
-            (self.to_asset_id(asset), _replace_member_with_wildcard(self.to_asset_id(asset)))
-        )
-
-    def iter_unmatched_entries(self, tables: Iterable[DbtTable]) -> Iterator[int]:
-        """Yield the index of each entry for this organization's assets whose pattern matches none of `tables`."""
-        assets = {self.to_asset_id(table.asset) for table in tables}
-        exact = assets.union(map(_replace_member_with_wildcard, assets))
-        for index, pattern in enumerate(self._patterns):
-            has_wildcard = pattern.endswith("*")
-            matches = (
-                any(matches_pattern(pattern, asset) for asset in assets) if has_wildcard else pattern in exact
-            )
-            if not matches and pattern.startswith(("*/", f"{self._member}/")):
-                yield index
-
-
-def _replace_member_with_wildcard(asset: str) -> str:
-    return f"*/{AssetName.from_id(asset).path}"

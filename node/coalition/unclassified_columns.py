@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from comity.node.client.column_schemas import describe_values
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.personal_column_names import detect_personal_columns
-from comity.node.coalition.policy_dbt_comparison import PolicyEntryIndex
+from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy

@@ -24,7 +24,7 @@ from comity.node.sql_tracing.dbt_support import ModelSettings, has_this_referenc
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
-_TABLE_RESOURCE_TYPES: Final = ("model", "seed", "snapshot", "source")
+TABLE_RESOURCE_TYPES: Final = ("model", "seed", "snapshot", "source")
 _FULL_REBUILD_MATERIALIZATIONS: Final = ("table", "view", "seed", "ephemeral", "external")
 
 
@@ -72,7 +72,7 @@ class _ManifestNode(msgspec.Struct, frozen=True):
 
     @property
     def is_table(self) -> bool:
-        return self.resource_type in _TABLE_RESOURCE_TYPES and self.config.materialized != "ephemeral"
+        return self.resource_type in TABLE_RESOURCE_TYPES and self.config.materialized != "ephemeral"
 
 
 class DbtComityMeta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -295,7 +295,14 @@ def _get_meta(node_or_column: _ManifestNode | _Column) -> dict[str, Any]:
 
     Before version 1.10, dbt wrote only the top-level `meta`.
     """
-    return (node_or_column.config.meta if node_or_column.config else None) or node_or_column.meta or {}
+    legacy = node_or_column.meta or {}
+    meta = (node_or_column.config.meta if node_or_column.config else None) or legacy
+    return {"comity": legacy["comity"], **meta} if "comity" in legacy else meta
+
+
+def compute_default_asset_name(node: object) -> str:
+    """Return the asset name that dagster-dbt's default translator assigns to a node of a manifest."""
+    return escape_asset_name("/".join(_compute_asset_key(msgspec.convert(node, _ManifestNode))))
 
 
 def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:

@@ -244,7 +244,7 @@ def lint_policy(
         policy_gaps += find_policy_classification_gaps(source.policy)
         if dbt is not None:
             file_warnings, dbt_summary, dbt_gaps, dbt_columns = _compare_with_dbt(
-                _find_project_owner(at, card or ()), file, source, dbt, file_warnings
+                _find_project_owner(at, card or ()), source, dbt, file_warnings, assets, columns
             )
             policy_gaps += dbt_gaps
             columns += dbt_columns
@@ -400,9 +400,18 @@ def _compare_with_dagster(
 
 
 def _compare_with_dbt(
-    member: str | None, file: Path, source: PolicySource, project: Path, warnings: Sequence[FileWarning]
+    member: str | None,
+    source: PolicySource,
+    path: Path,
+    warnings: Sequence[FileWarning],
+    recorded: set[str],
+    defined: Sequence[KnownColumns],
 ) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap], list[KnownColumns]]:
     """Compare a policy with a dbt project.
+
+    Args:
+        recorded: the assets that the node has seen, which may include former keys of dbt models.
+        defined: the assets of the Dagster project, if it was loaded.
 
     Returns:
         The earlier `warnings` (with advice that fits the project) followed by the differences, a summary of what was
@@ -416,8 +425,17 @@ def _compare_with_dbt(
     )
     from comity.node.coalition.unclassified_columns import find_dbt_classification_gaps
 
-    tables, policy = read_dbt_project(project), source.policy
-    differences, unmatched_patterns = compare_with_dbt(file, policy, tables, member)
+    project, policy = read_dbt_project(path), source.policy
+    tables = project.tables
+    others = recorded.intersection(
+        f"{member}/{table.asset}" for table in project.declarations if table.is_source
+    )
+    others.update(known.asset for known in defined)
+    differences, unmatched_patterns = compare_with_dbt(source, project, member, others)
+    reported = {
+        (warning["code"], warning["line"]) for warning in warnings if warning["code"] == "pattern_behind"
+    }
+    differences = [warning for warning in differences if (warning["code"], warning["line"]) not in reported]
     dbt_summary = {"tables": len(tables), "member": member or "", "other_patterns": unmatched_patterns}
     revised = revise_distinct_advice(warnings, policy, tables, member)
     gaps = list(find_dbt_classification_gaps(policy, tables, member))

@@ -191,6 +191,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
 UNBOUNDED = {
     "/v1/table-reads",
     "/v1/unknown-records",
+    "/v1/dbt-declarations",
     "/v1/governed-assets",
     "/v1/partner-assets",
     "/v1/kept-results",
