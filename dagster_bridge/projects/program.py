@@ -37,7 +37,7 @@ from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, adapt_for_trial_run
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY
-from comity.dagster_bridge.introspection.internals import iter_ops, remove_gate
+from comity.dagster_bridge.introspection.internals import iter_executable_assets, iter_ops, remove_gate
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.projects.loading import (
     load_project,
@@ -126,6 +126,13 @@ def _build_trial_io_manager(base: str, home: str) -> object:
 
 def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
     """Return the tables that a project materializes and the assets that it only reads, as a JSON-compatible dict."""
+    from comity.dagster_bridge.introspection.dbt_declarations import read_asset_declarations
+
+    dbt = {
+        table.id: table
+        for assets in iter_executable_assets(definitions)
+        for table in read_asset_declarations(assets)
+    }
     with contextlib.ExitStack() as stack:
         instance = None
         if os.environ.get("DAGSTER_HOME") and not traces:
@@ -139,6 +146,7 @@ def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, 
         )
         return {
             "tables": msgspec.to_builtins(tables),
+            "dbt": msgspec.to_builtins(list(dbt.values())),
             "read": sorted(
                 "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys
             ),

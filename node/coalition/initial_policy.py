@@ -31,16 +31,20 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
+from comity.node.coalition.source_classes import (
+    format_class_lists,
+    format_class_rules,
+    format_source_names,
+    to_policy_name,
+)
 from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.messages.commands import add_coalition_option
 from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import (
     WILDCARD,
-    WORDS_MAX,
     compute_matching_keys,
     compute_policy_column_key,
-    split_into_words,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -94,6 +98,10 @@ _OUTGOING_CLASSES_HEADER: Final = """\
 # case-insensitive. "*email" matches any name whose last word is "email", such as Email, contact_email, or contactEmail.
 # All other columns are exported. To export only allowlisted columns instead, run: comity policy review
 [column_classes.outgoing]
+"""
+_SOURCE_CLASSES_HEADER: Final = """\
+# These columns, and any columns derived from them, have their class in every asset.
+[column_classes]
 """
 _ENTRIES_HEADER: Final = """\
 # Each asset uses the first entry whose pattern matches it, so put specific entries above broader patterns.
@@ -190,7 +198,7 @@ class AssetProposal:
         unlisted = [name for name in self.exposed_columns if not _is_column_listed(name, listed_keys)]
         return list(
             dict.fromkeys(
-                map(_to_policy_name, (*unlisted, *(self.personal if self.downstream_exports else ())))
+                map(to_policy_name, (*unlisted, *(self.personal if self.downstream_exports else ())))
             )
         )
 
@@ -294,20 +302,11 @@ def _is_column_listed(column: str, listed_keys: frozenset[bytes]) -> bool:
     return not listed_keys.isdisjoint(compute_matching_keys(escape_column_name(column)))
 
 
-def _to_policy_name(column: str) -> str:
-    """Return how to list a column in a policy file.
-
-    This is normally the column's name. A name that contains `*` can't be listed literally, so a wildcard that matches
-    it is returned instead.
-    """
-    return WILDCARD + "_".join(split_into_words(column)[-WORDS_MAX:]) if WILDCARD in column else column
-
-
 def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
     """Return the personal-looking column names that no default wildcard, such as `*email`, already matches."""
     columns = (column for proposal in proposals for column in proposal.personal)
     return sorted(
-        {_to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
+        {to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
     )
 
 
@@ -318,24 +317,33 @@ def _compute_listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]
     )
 
 
-def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
+def _format_personal_classes(
+    proposals: Iterable[AssetProposal],
+    *,
+    is_closed: bool,
+    source_classes: Mapping[str, Sequence[str]] | None = None,
+) -> str:
     """Format the `column_classes` section of a generated policy, which lists the columns that are `personal`.
 
     The section lists the personal column names that were found in the project, followed by Comity's default wildcards,
     such as `*email`. In a closed policy, the section applies to all assets. In an open policy, it applies only to
-    exports.
+    exports. The classes that dbt sources declare always apply to all assets.
     """
-    project_names = "".join(
+    lists = dict(source_classes or {})
+    declared = lists.pop("personal", ()) if is_closed else ()
+    header = _GLOBAL_CLASSES_HEADER + format_class_lists(lists)
+    if not is_closed:
+        header = f"{_SOURCE_CLASSES_HEADER}{format_class_lists(lists)}\n" if lists else ""
+        header += _OUTGOING_CLASSES_HEADER
+    project_names = format_source_names(declared) + "".join(
         f"    {quote_toml_string(name)},  # found in this project\n"
         for name in _find_unlisted_personal_names(proposals)
+        if name not in declared
     )
     usual = fill(
         ", ".join(map(quote_toml_string, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    "
     )
-    return (
-        f"{_GLOBAL_CLASSES_HEADER if is_closed else _OUTGOING_CLASSES_HEADER}personal = [\n"
-        f"{project_names}{usual},\n]\n"
-    )
+    return f"{header}personal = [\n{project_names}{usual},\n]\n"
 
 
 def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
@@ -434,7 +442,11 @@ def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) ->
 
 
 def generate_policy_files(
-    tables: Sequence[ProjectAsset], external: Collection[str], *, is_closed: bool = False
+    tables: Sequence[ProjectAsset],
+    external: Collection[str],
+    *,
+    is_closed: bool = False,
+    source_classes: Mapping[str, Sequence[str]] | None = None,
 ) -> tuple[dict[str, str], list[AssetProposal]]:
     """Generate the initial policy files for an organization's projects.
 
@@ -442,6 +454,7 @@ def generate_policy_files(
         tables: the assets that the projects write. If there are none, the rules apply to all assets.
         external: the assets that the projects only read. They have no materialization records, so no policy entry may
             match them.
+        source_classes: the columns of each class that dbt sources declare.
 
     Returns:
         The text of each file, keyed by file name, and a list of proposals for the assets that the user should review.
@@ -451,7 +464,7 @@ def generate_policy_files(
     proposals = _trace_to_exports(list(_mark_upload_steps(proposals)) if is_closed else proposals)
     notable = [p for p in proposals if p.personal or p.export_reason or p.possible_export_reason]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
-    rules = [BASE_RULES, PERSONAL_RULE]
+    rules = [BASE_RULES, PERSONAL_RULE, format_class_rules(source_classes or ())]
     if any(table.external_effect for table in tables):
         rules.append(_EXTERNAL_EFFECT_RULE)
         sentences.append('irreversible = "A step that can\'t be undone requires approval."')
@@ -459,7 +472,7 @@ def generate_policy_files(
     header = _format_header("project", "`comity init`", "operations", is_closed=is_closed)
     policy = [
         header,
-        _format_personal_classes(notable, is_closed=is_closed),
+        _format_personal_classes(notable, is_closed=is_closed, source_classes=source_classes),
         _ENTRIES_HEADER,
         *entries,
         "\n".join([*sentences, ""]),

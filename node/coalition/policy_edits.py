@@ -56,6 +56,19 @@ class PolicyEditor:
         tables = self.document.values.get("column_classes", {}).values()
         if all(isinstance(table, dict) for table in tables) and "[column_classes]" not in self.document.text:
             self._replace_text(header.sub("[column_classes]", self.document.text))
+        elif header.search(self.document.text) and "\n[column_classes]\n" in self.document.text:
+            self._copy_classes_to_all_assets(data_class)
+
+    def _copy_classes_to_all_assets(self, data_class: str) -> None:
+        """Add the names in `[column_classes.DATA_CLASS]` to an existing `[column_classes]` table."""
+        shared, header = self.document.values["column_classes"], "\n[column_classes]\n"
+        for name, columns in shared[data_class].items():
+            if name not in shared:
+                self._replace_text(self.document.text.replace(header, f"{header}{name} = []\n", 1))
+            if items := [
+                quote_toml_string(column) for column in columns if column not in shared.get(name, ())
+            ]:
+                self._replace_text(append_toml_items(self.document, ("column_classes", name), items))
 
     def set_data_class(self, asset: str, data_class: str) -> None:
         """Set an asset's data class, first creating an entry for just that asset if there is none."""

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.client.export_detection import ProjectAsset
 from comity.node.dev.folder import OUTSIDE_DOMAIN, PURPOSE, DevFolder
 from comity.node.dev.lifeline import build_lifeline_command
@@ -88,6 +89,7 @@ class CodeLocationSummary(msgspec.Struct, frozen=True):
     tables: tuple[ProjectAsset, ...] = ()
     read: tuple[str, ...] = ()
     problem: str = ""
+    dbt: tuple[DbtDeclaration, ...] = ()
 
 
 def read_code_location_tables(

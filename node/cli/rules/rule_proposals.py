@@ -19,6 +19,10 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from comity.node.client.dbt_declaration_schemas import DbtDeclaration
+    from comity.node.client.export_detection import ProjectAsset
     from comity.node.dev.dagster_processes import CodeLocationSummary
 
 _PROJECT_MARKER_FILES: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
@@ -58,13 +62,12 @@ def propose_rules(
     Returns:
         A JSON-compatible summary of the files written and of what was found in the project.
     """
-    from comity.node.coalition.governance_files import read_policy
     from comity.node.coalition.initial_policy import (
         generate_policy_files,
-        propose_policy_additions,
         write_missing_policy_files,
     )
     from comity.node.coalition.scripted_tables import find_script_outputs
+    from comity.node.coalition.source_classes import collect_source_classes
     from comity.node.dev.dagster_processes import ProjectFailedError
 
     has_policy = (folder / POLICY_FILE).exists()
@@ -80,18 +83,14 @@ def propose_rules(
     tables = tuple({table.asset: table for location in loaded.values() for table in location.tables}.values())
     if not locations and dagster is None:
         tables = tuple(find_script_outputs(scripts or Path()))
-    missing_by_file: dict[str, str] = {}
-    if has_policy and tables:
-        source = read_policy(folder / POLICY_FILE)
-        entries, rule = propose_policy_additions(source.policy, tables)
-        if entries:
-            missing_by_file[str(folder / POLICY_FILE)] = entries
-        # A policy without a Cedar file gets the rule automatically.
-        if rule and source.rules_path.suffix != ".toml":
-            missing_by_file[str(source.rules_path)] = rule
+    dbt = [table for location in loaded.values() for table in location.dbt]
+    source_classes = collect_source_classes(dbt)
+    missing_by_file = _propose_additions(folder / POLICY_FILE, tables, dbt) if has_policy and tables else {}
     is_closed = should_use_closed_policy(closed, as_json=as_json)
     external_assets = {name for entry in loaded.values() for name in entry.read}
-    files, notable = generate_policy_files(tables, external_assets, is_closed=is_closed)
+    files, notable = generate_policy_files(
+        tables, external_assets, is_closed=is_closed, source_classes=source_classes
+    )
     return {
         "written": list(map(str, write_missing_policy_files(folder, files))),
         "ruled": has_policy,
@@ -101,11 +100,30 @@ def propose_rules(
         "assets": len(tables),
         "proposals": [] if has_policy else [proposal.to_json() for proposal in notable],
         "additions": missing_by_file,
+        "source_classes": source_classes,
         "unread": [
             {"location": name, "problem": error_lines[0], "traceback": error_lines[1:]}
             for name, error_lines in load_errors.items()
         ],
     }
+
+
+def _propose_additions(
+    file: Path, tables: Sequence[ProjectAsset], dbt: Sequence[DbtDeclaration]
+) -> dict[str, str]:
+    """Return the text that an existing policy and its Cedar file are missing, keyed by path."""
+    from comity.node.coalition.governance_files import read_policy
+    from comity.node.coalition.initial_policy import propose_policy_additions
+    from comity.node.coalition.source_classes import propose_source_classes
+
+    source = read_policy(file)
+    entries, rule = propose_policy_additions(source.policy, tables)
+    classes, class_rules = propose_source_classes(source.policy, dbt)
+    additions = {str(file): classes + entries}
+    # A policy without a Cedar file gets the rule for personal columns automatically.
+    if source.rules_path.suffix != ".toml":
+        additions[str(source.rules_path)] = rule + class_rules
+    return {path: text for path, text in additions.items() if text}
 
 
 def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, CodeLocationSummary]:
@@ -144,7 +162,9 @@ def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:
         for line in failure["traceback"]:
             out.print(f"  {line}")
     for path, text in value["additions"].items():
-        if path.endswith(".toml"):
+        if path.endswith(".toml") and "[[assets]]" not in text:
+            out.print(f"{path} is missing classes that the project declares:")
+        elif path.endswith(".toml"):
             out.print(
                 f"{path} is missing entries for some of the project's assets. Add these before the first"
                 " [[assets]] entry,"
@@ -170,6 +190,11 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
         out.print(
             "If your assets are defined elsewhere, generate entries for them with `comity policy template"
             " comity --dagster FILE`."
+        )
+    for name, columns in value["source_classes"].items():
+        out.print(
+            f"Copied {format_count(len(columns), 'column')} of class `{name}` from dbt sources to [column_classes]."
+            " Exports withhold that class."
         )
     if value["closed"] and len(proposals) > _LISTED_ASSETS_MAX:
         _print_proposal_summary(out, proposals, value["policy"])
