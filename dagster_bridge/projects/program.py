@@ -127,6 +127,7 @@ def _build_trial_io_manager(base: str, home: str) -> object:
 def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
     """Return the tables that a project materializes and the assets that it only reads, as a JSON-compatible dict."""
     from comity.dagster_bridge.introspection.dbt_declarations import read_asset_declarations
+    from comity.dagster_bridge.projects.dbt_profiles import iter_dbt_targets
 
     dbt = {
         table.id: table
@@ -146,6 +147,7 @@ def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, 
         )
         return {
             "tables": msgspec.to_builtins(tables),
+            "dbt_targets": [] if traces else list(iter_dbt_targets(definitions)),
             "dbt": msgspec.to_builtins(list(dbt.values())),
             "read": sorted(
                 "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys

@@ -90,6 +90,8 @@ class CodeLocationSummary(msgspec.Struct, frozen=True):
     read: tuple[str, ...] = ()
     problem: str = ""
     dbt: tuple[DbtDeclaration, ...] = ()
+    dbt_targets: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """The current target and all target names of each dbt profile."""
 
 
 def read_code_location_tables(

@@ -127,6 +127,7 @@ def init(
     _create_node(
         signing, replace(node_spec, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE
     )
+    _save_production_targets(home, proposed_rules["production_targets"])
     value: dict[str, Any] = {
         "home": str(home.path),
         "member": node_spec.member,
@@ -187,6 +188,23 @@ def _create_node(
         raise
 
 
+def _save_production_targets(home: NodeDirectory, targets: dict[str, Any]) -> None:
+    from comity.node.maintenance.production_targets import write_production_targets
+
+    if targets["names"]:
+        write_production_targets(home.config, targets["names"], is_active=targets["in_use"])
+
+
+def _print_production_targets(out: Console, home: NodeDirectory, targets: dict[str, Any]) -> None:
+    names, setting = ", ".join(targets["names"]), f"`production_targets` in {home.config}"
+    if targets["in_use"]:
+        out.print(
+            f"dbt builds with a target other than {names} must be previews. To change this, edit {setting}."
+        )
+    elif names:
+        out.print(f"Every dbt target counts as production. To accept only {names}, uncomment {setting}.")
+
+
 def _print_setup_summary(
     out: Console, value: dict[str, Any], home: NodeDirectory, key: Path | SigningDevice | None
 ) -> None:
@@ -214,6 +232,7 @@ def _print_setup_summary(
         + ("." if value["written"] else ". The existing file was not modified.")
     )
     print_proposed_rules(out, value)
+    _print_production_targets(out, home, value["production_targets"])
     out.print("Changes to the policy take effect only after you publish them:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):

@@ -69,6 +69,7 @@ def propose_rules(
     from comity.node.coalition.scripted_tables import find_script_outputs
     from comity.node.coalition.source_classes import collect_source_classes
     from comity.node.dev.dagster_processes import ProjectFailedError
+    from comity.node.maintenance.production_targets import propose_production_targets
 
     has_policy = (folder / POLICY_FILE).exists()
     with show_progress("reading the Dagster project", as_json=as_json):
@@ -91,6 +92,9 @@ def propose_rules(
     files, notable = generate_policy_files(
         tables, external_assets, is_closed=is_closed, source_classes=source_classes
     )
+    targets, is_in_use = propose_production_targets(
+        [pair for entry in loaded.values() for pair in entry.dbt_targets]
+    )
     return {
         "written": list(map(str, write_missing_policy_files(folder, files))),
         "ruled": has_policy,
@@ -100,6 +104,7 @@ def propose_rules(
         "assets": len(tables),
         "proposals": [] if has_policy else [proposal.to_json() for proposal in notable],
         "additions": missing_by_file,
+        "production_targets": {"names": targets, "in_use": is_in_use},
         "source_classes": source_classes,
         "unread": [
             {"location": name, "problem": error_lines[0], "traceback": error_lines[1:]}
