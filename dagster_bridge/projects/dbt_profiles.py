@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -37,8 +38,7 @@ def iter_dbt_targets(definitions: dg.Definitions) -> Iterator[tuple[str, list[st
 
 
 def _read_profile(settings: Any) -> Any:
-    import yaml
-
+    yaml = import_module("yaml")
     project = Path(_render(settings.project_dir))
     name = settings.profile or yaml.safe_load((project / "dbt_project.yml").read_bytes())["profile"]
     default = project if (project / "profiles.yml").exists() else Path.home() / ".dbt"
@@ -52,4 +52,4 @@ def _render(value: object) -> str:
 
     if isinstance(value, dg.EnvVar):
         return os.environ[value.env_var_name]
-    return SandboxedEnvironment().from_string(str(value or "")).render(env_var=os.environ.get)
+    return str(SandboxedEnvironment().from_string(str(value or "")).render(env_var=os.environ.get))

@@ -66,6 +66,7 @@ class DeclarationChecker:
         self._policy, self._tables = policy, {table.id: table for table in tables}
         self._index = PolicyEntryIndex(policy.assets, member)
         self._positions = {table.id: self._find_position(table.asset) for table in tables}
+        self._matched = set(self._positions.values())
         self._used = {self._positions[table.id] for table in tables if table.is_built}
         self._used.update(map(self._find_position, other_assets))
         self._shared_keys = {
@@ -124,7 +125,15 @@ class DeclarationChecker:
             entry = self._policy.assets[position]
             if not column and not is_class_within(entry.data_class, name):
                 reason = f"{'' if target == table.id else f'its reader {asset} '}as {entry.data_class} in this policy"
-                hint = f"use {name} in an entry for {asset}, or declare the class on columns instead"
+                where = (
+                    f"a new entry for {asset} above the wildcard"
+                    if has_wildcard(entry.pattern)
+                    else "this entry"
+                )
+                other = (
+                    "correct the dbt project" if table.is_built else "declare the class on columns instead"
+                )
+                hint = f"use {name} in {where}, or {other}"
                 return ("assets", position, "data_class"), "dbt_class_differs", reason, hint
             if column and table.is_source and not self._has_column_class(target, column, name):
                 reason = f"the policy doesn't apply that class in {asset}"
@@ -190,13 +199,13 @@ class DeclarationChecker:
                 if is_pattern_within(pattern, entries[current].pattern) and self._is_protective(position):
                     reason = f"because the earlier entry {entries[current].pattern} matches first"
                     yield position, "pattern_behind", reason, "move the entry above that one"
-            elif not has_wildcard(pattern) and position not in self._positions.values():
+            elif not has_wildcard(pattern) and position not in self._matched:
                 lost.append(position)
         former = [self._find_position(asset) for asset in table.former_assets if asset != table.asset]
         # The ID of a versioned model has a fourth part. Its key has no schema, so it escapes the schema's wildcard.
         if table.id.split(".")[3:] and table.former_assets:
             lost.append(self._find_position(table.former_assets[0]))
-        lost += (p for p in former if p not in self._used and p not in self._positions.values())
+        lost += (p for p in former if p not in self._used and p not in self._matched)
         for candidate in () if is_settled else lost:
             if candidate is not None and candidate != current and self._is_protective(candidate):
                 hint = f'add an entry with pattern = "*/{table.asset}"'

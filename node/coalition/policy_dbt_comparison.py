@@ -126,6 +126,8 @@ def compare_with_dbt(
         (difference.model, difference.column) for difference in differences if difference.key[-1] == "columns"
     }
     differences += (p for p in checker.find_ineffective_classes() if (p.model, p.column) not in reported)
+    order = {table.id: position for position, table in enumerate(project.declarations)}
+    differences.sort(key=lambda difference: (order[difference.model], bool(difference.column)))
     ineffective = list(checker.find_ineffective_entries())
     unmatched = dict(_find_unmatched_patterns(entries, tables))
     for difference in ineffective:

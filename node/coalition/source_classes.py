@@ -81,7 +81,8 @@ def propose_source_classes(policy: Policy, tables: Sequence[DbtDeclaration]) -> 
         if problem.model in sources and problem.code in ("dbt_source_class_ignored", "dbt_ungoverned")
     )
     lines = (
-        f"# Add these dbt source columns to `{name}` under [column_classes]: {', '.join(map(quote_toml_string, columns))}\n"
+        f"# Add these dbt source columns to `{name}` under [column_classes]:"
+        f" {', '.join(map(quote_toml_string, columns))}\n"
         for name, columns in missing.items()
     )
     return "".join(lines), format_class_rules(sorted(missing.keys() - list_ruled_classes(policy)))

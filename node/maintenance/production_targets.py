@@ -13,7 +13,8 @@ from comity.protocol.serialization.toml_values import format_toml_value
 
 _PRODUCTION: Final = re.compile(r"(?<!\bpre )(?<!\bnon )\b(prod|production|prd|live)\b|^(blue|green)$")
 _DEVELOPMENT: Final = re.compile(
-    r"\b(dev|develop(ment|er)?|local|test(ing)?|ci|pr|preview|sandbox|qa|uat|stag(e|ing)|stg|(pre|non) ?prod(uction)?)\b"
+    r"\b(dev|develop(ment|er)?|local|test(ing)?|ci|pr|preview|sandbox|qa|uat|stag(e|ing)|stg"
+    r"|(pre|non) ?prod(uction)?)\b"
 )
 
 

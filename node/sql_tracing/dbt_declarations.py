@@ -10,7 +10,11 @@ from functools import lru_cache
 from typing import Any, Final
 
 from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-from comity.node.sql_tracing.dbt_manifest import TABLE_RESOURCE_TYPES, compute_default_asset_name
+from comity.node.sql_tracing.dbt_manifest import (
+    TABLE_RESOURCE_TYPES,
+    compute_default_asset_name,
+    unquote_column,
+)
 from comity.protocol.serialization.identifiers import ClassName, matches_type
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
@@ -54,6 +58,16 @@ def read_dbt_declarations(
     return declarations
 
 
+def has_classified_source(manifest: Mapping[str, Any], unique_id: str) -> bool:
+    """Check whether a model reads a source that classifies columns, directly or through ephemeral models."""
+    queue = [unique_id]
+    for key in queue:
+        node = manifest["nodes"].get(key, {})
+        if key == unique_id or node.get("config", {}).get("materialized") == "ephemeral":
+            queue.extend(set(node.get("depends_on", {}).get("nodes", ())).difference(queue))
+    return any(column for key in queue for column, _ in _iter_classes(manifest["sources"].get(key, {})))
+
+
 def _iter_classes(node: Any) -> Iterator[tuple[str, str]]:
     """Yield each column that declares a class, with the class, or with an empty string if that is invalid."""
     parts: dict[str, Any] = {"": node, **node.get("columns", {})}
@@ -64,8 +78,7 @@ def _iter_classes(node: Any) -> Iterator[tuple[str, str]]:
             **(part.get("meta") or {}),
             **(config.get("meta") or {}),
         }
-        # dbt projects often put a column's SQL quotes in its name.
-        column = name.strip('"`')
+        column = unquote_column(name)
         match meta:
             case {"comity": {"data_class": str(value), **others}} if not others:
                 yield column, value if matches_type(value, ClassName) else ""

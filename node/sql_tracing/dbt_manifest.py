@@ -138,9 +138,15 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
             asset=escape_asset_name("/".join(key)),
             parents=tuple(_iter_parent_tables(nodes[unique_id], nodes)),
             meta=_get_meta(nodes[unique_id]),
-            columns={name: _get_meta(column) for name, column in nodes[unique_id].columns.items()},
+            columns={
+                unquote_column(name): _get_meta(column) for name, column in nodes[unique_id].columns.items()
+            },
             contract=(nodes[unique_id].config.contract or _Contract()).enforced,
-            types={n: column.data_type for n, column in nodes[unique_id].columns.items() if column.data_type},
+            types={
+                unquote_column(n): column.data_type
+                for n, column in nodes[unique_id].columns.items()
+                if column.data_type
+            },
             load_columns=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
             settings=_read_settings(cast("Mapping[str, Any]", manifest), unique_id, nodes[unique_id]),
             sql=_get_model_sql(nodes[unique_id]),
@@ -206,7 +212,7 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
                 nodes[node_id] = msgspec.convert(raw, _ManifestNode)
                 pending += nodes[node_id].depends_on.nodes
         comity_meta = {
-            name: _get_meta(column).get("comity")
+            unquote_column(name): _get_meta(column).get("comity")
             for node in nodes.values()
             for name, column in node.columns.items()
         }
@@ -298,6 +304,11 @@ def _get_meta(node_or_column: _ManifestNode | _Column) -> dict[str, Any]:
     legacy = node_or_column.meta or {}
     meta = (node_or_column.config.meta if node_or_column.config else None) or legacy
     return {"comity": legacy["comity"], **meta} if "comity" in legacy else meta
+
+
+def unquote_column(name: str) -> str:
+    """Remove the SQL quotes that dbt projects often include in a column's `name`."""
+    return name[1:-1] if name[1:-1] and name[0] == name[-1] in '"`' else name
 
 
 def compute_default_asset_name(node: object) -> str:

@@ -430,7 +430,7 @@ def _compare_with_dbt(
     others = recorded.intersection(
         f"{member}/{table.asset}" for table in project.declarations if table.is_source
     )
-    others.update(known.asset for known in defined)
+    others.update(known.asset.partition("/")[2] for known in defined)
     differences, unmatched_patterns = compare_with_dbt(source, project, member, others)
     reported = {
         (warning["code"], warning["line"]) for warning in warnings if warning["code"] == "pattern_behind"

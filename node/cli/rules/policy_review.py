@@ -341,7 +341,9 @@ def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str
 
 def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportReview:
     entry = policy.find_entry(export.asset)
-    lacks_entry = export.kind == "unplaced" and "*" in AssetName.from_id(entry.get("pattern", "*/*")).path
+    lacks_entry = export.kind == "unplaced" and (
+        not entry or is_default_entry(entry["pattern"], entry["data_class"])
+    )
     is_internal = (
         export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
     )

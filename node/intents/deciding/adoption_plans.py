@@ -20,13 +20,14 @@ from comity.node.client.stored_data_schemas import AdoptionCandidate, AdoptionPl
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
+from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps, remember_lost_writes
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
 from comity.node.derived_state.versions import find_original_version, is_adopted
 from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 
-_STANDARD_CLASSES: Final = frozenset({"internal", OUTGOING})
+_STANDARD_CLASSES: Final = frozenset({"internal", UNREVIEWED, OUTGOING})
 """The asset classes that only tell exports from other assets, and so say nothing about downstream data."""
 _REBUILD: Final = "Materialize the asset again."
 _CURRENT: Final = AdoptionPlan("current")

@@ -89,6 +89,7 @@ def test_reports_dbt_classes_that_policy_does_not_assign(place: Path) -> None:
         ("dbt_class_differs", 8, "model.shop.orders", "id"),
         ("dbt_column_unlisted", 8, "model.shop.orders", "note"),
         ("dbt_class_differs", 11, "model.shop.stg_orders", ""),
+        ("dbt_class_unknown", 2, "model.shop.stg_orders", "id"),
         ("dbt_ungoverned", 2, "model.shop.visits", ""),
         ("dbt_ungoverned", 2, "model.shop.bills", "iban"),
     ]
