@@ -289,7 +289,7 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
         "settled",
     ]
     assert re.findall(r"The code for (\w+) appears to write", log) == ["leaky"]
-    assert find_unclassified(log) == ["by_macro", "printer", "renamed"]
+    assert re.findall(r"are unclassified: ([^.]+)", log) == ["by_macro, printer, renamed"]
     assert (out / "listed.csv").read_text() == "ward\na\n"
 
 
