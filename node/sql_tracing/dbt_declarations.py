@@ -65,7 +65,8 @@ def has_classified_source(manifest: Mapping[str, Any], unique_id: str) -> bool:
         node = manifest["nodes"].get(key, {})
         if key == unique_id or node.get("config", {}).get("materialized") == "ephemeral":
             queue.extend(set(node.get("depends_on", {}).get("nodes", ())).difference(queue))
-    return any(column for key in queue for column, _ in _iter_classes(manifest["sources"].get(key, {})))
+    sources = manifest.get("sources", {})
+    return any(column for key in queue for column, _ in _iter_classes(sources.get(key, {})))
 
 
 def _iter_classes(node: Any) -> Iterator[tuple[str, str]]:
@@ -73,11 +74,8 @@ def _iter_classes(node: Any) -> Iterator[tuple[str, str]]:
     parts: dict[str, Any] = {"": node, **node.get("columns", {})}
     for name, part in parts.items():
         config: Any = part.get("config") or {}
-        meta: Any = {
-            **(part.get("source_meta") or {}),
-            **(part.get("meta") or {}),
-            **(config.get("meta") or {}),
-        }
+        layers: list[Any] = [part.get("source_meta"), part.get("meta"), config.get("meta")]
+        meta: Any = {key: value for layer in layers if layer for key, value in layer.items()}
         column = unquote_column(name)
         match meta:
             case {"comity": {"data_class": str(value), **others}} if not others:
