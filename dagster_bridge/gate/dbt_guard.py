@@ -49,9 +49,9 @@ def build_dbt_guard(
         relations = fetch_relations(
             get_client(), RelationsRequest(sorted({*outputs, *(each.name for each in assets)}))
         )
-    except (NodeError, ConfigError):
+    except (NodeError, ConfigError) as exc:
         context.log.warning(
-            "Comity: The node is unavailable, so renamed dbt models can't be checked for lost protections."
+            "Comity: Cannot check whether renamed dbt models would lose their protections: %s", exc
         )
         relations = RelationsResponse()
     protected_projects = {

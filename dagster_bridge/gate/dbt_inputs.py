@@ -21,8 +21,10 @@ from comity.node.client import CodedReason, NodeError
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
+from comity.protocol.decision_inputs.setting_names import get_setting_name
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.relation_rules import RELATION_MISMATCH, describe_other_relation
-from comity.steps.enforcement.existing_data import check_provable_obligations
+from comity.steps.enforcement.existing_data import check_provable_obligations, is_restriction_checked
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.lifecycle.errors import ReadRefused
@@ -73,37 +75,42 @@ class _InputInspection:
 
     def inspect_input(self, asset: DbtAsset, recorded: InputRelation) -> None:
         """Check every table of an input that the step may read, and count a matching hash as a verified read."""
-        own = self.tables.open_table(asset)
-        if self._inspect_model(asset, recorded) and own.content.digest == recorded.digest:
+        proven = self._inspect_model(asset, recorded)
+        if proven and all(table.content.digest == recorded.digest for table in proven):
             self.step.read_input(
-                ProjectStoreInput(asset.name, lambda _: (own.content, UNREAD)), recorded.partition
+                ProjectStoreInput(asset.name, lambda _: (proven[0].content, UNREAD)), recorded.partition
             )
 
-    def _inspect_model(self, asset: DbtAsset, recorded: InputRelation) -> bool:
-        """Check a model's tables, and return whether a hash proved the one for the step's dbt target."""
-        own, built = self.tables.open_table(asset), recorded.relation
+    def _inspect_model(self, asset: DbtAsset, recorded: InputRelation) -> list[LiveTable]:
+        """Check a model's tables, and return them if hashes prove all of those that the step is expected to read."""
+        built, target = recorded.relation, self.tables.find_target(asset, recorded.relation)
+        own = self.tables.open_table(asset, None, target)
         # If dbt didn't start, only the names can be compared.
-        named = get_manifest_relation(asset, own.relation.warehouse or (built.warehouse if built else ""))
-        tables = [
-            table for table in self.tables.open_tables(asset, [named, built]) if table.relation.warehouse
-        ] or [own]
-        existing = [table for table in tables if not table.description.is_missing]
-        if all(table.description.error for table in tables):
-            existing = tables
-        proven = [table for table in existing if self._inspect_table(table, recorded)]
-        if len(proven) < len(existing) and recorded.has_restrictions:
-            self._inspect_parents(asset)
-        return own in proven
+        relation = get_manifest_relation(asset, own.relation.warehouse or (built.warehouse if built else ""))
+        named, latest = (self.tables.open_table(asset, each, target) for each in (relation, built))
+        candidates = dict.fromkeys((own, named) if own.description.relation else (named,))
+        expected = [table for table in candidates if not table.description.is_missing]
+        expected = expected or (list(candidates) if latest.description.error else [latest])
+        proven = [table for table in expected if self._inspect_table(table, recorded)]
+        if latest not in expected and not latest.description.error:
+            # The step may read this table too, but a swap or another tenant's build may have changed its hash.
+            with suppress(EngineFailedError):
+                self._check_rows(latest, recorded)
+        if proven != expected and recorded.restrictions:
+            self._inspect_parents(asset, recorded.partition)
+        return proven if proven == expected else []
 
-    def _inspect_parents(self, asset: DbtAsset) -> None:
+    def _inspect_parents(self, asset: DbtAsset, partition: str) -> None:
         """Check the upstream models whose masks and filters an unhashed model relies on."""
         keys = {dependency.asset_key for dependency in asset.spec.deps} - self.visited
         self.visited |= keys
         parents = {
             self.tables.assets[key].name: self.tables.assets[key] for key in keys & self.tables.assets.keys()
         }
-        for recorded in self.fetch_inputs([PartitionName(name) for name in sorted(parents)]):
-            if recorded.has_restrictions:
+        for recorded in self.fetch_inputs(
+            [PartitionName(name, key) for name in sorted(parents) for key in {"", partition}]
+        ):
+            if recorded.restrictions:
                 self._inspect_model(parents[recorded.asset], recorded)
 
     def _inspect_table(self, table: LiveTable, recorded: InputRelation) -> bool:
@@ -112,33 +119,41 @@ class _InputInspection:
             recorded.find_earlier_build(table.relation),
             recorded.can_describe(table.relation),
         )
-        digests = {recorded.digest, earlier.digest if earlier and earlier.is_equivalent else ""} - {""}
+        name, expected = (
+            table.relation.name,
+            (earlier.digest if earlier else recorded.digest) if is_described else "",
+        )
         try:
             if table.description.error:
                 raise EngineFailedError(table.description.error)  # handled like a later failure
-            is_match = bool(digests) and table.content.digest in digests
+            digest = table.content.digest if recorded.digest or expected else None
+            is_match = digest in (recorded.digest, expected)
             unchecked = [] if is_match else self._check_rows(table, recorded)
         except EngineFailedError as exc:
             if not is_described:
                 raise self._build_mismatch(table, recorded, f"can't be checked. {as_sentence(exc)}") from None
-            self._warn(
-                f"Could not check {table.relation.name}, so {recorded.asset} is read unverified. {exc}"
-            )
+            self._warn(f"Could not check {name}, so {recorded.asset} is read unverified. {exc}")
             return False
-        if not is_match and not is_described and (unchecked or recorded.has_restrictions or earlier):
+        if digest == recorded.digest:
+            return True
+        if not is_described and (unchecked or earlier):
             raise self._build_mismatch(table, recorded, "has no equivalent record.")
-        if not is_match and digests and is_described and table.description.is_table:
-            raise self._report(
-                recorded, "changed", f"The content hash of {table.relation.name} differs from its record."
+        if not is_match and expected and table.description.is_table:
+            if digest != recorded.previous_digest:
+                raise self._report(
+                    recorded, "changed", f"The content hash of {name} differs from its record."
+                )
+            self._warn(
+                f"{name} contains the previous version of {recorded.asset}, as it does after a blue/green swap."
             )
         if recorded.is_elsewhere(table.relation):
+            has_lists = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
+            caveat = ", but it may have been filtered with an older list" if has_lists else ""
             self._warn(
-                f"{describe_other_relation(recorded, table.relation)} The second table passed its check."
+                f"{describe_other_relation(recorded, table.relation)} The second table passed its check{caveat}."
             )
         if unchecked:
-            self._warn(
-                f"No content hash verifies {table.relation.name}, and its rows can't prove {', '.join(unchecked)}."
-            )
+            self._warn(f"No content hash verifies {name}, and its rows can't prove {', '.join(unchecked)}.")
         return is_match
 
     def _check_rows(self, table: LiveTable, recorded: InputRelation) -> list[str]:
@@ -151,7 +166,16 @@ class _InputInspection:
                 if exc.cause.code != NOT_ENFORCEABLE:
                     raise self._report(recorded, "violates", exc.problem, table) from None
                 unchecked.append(f"its permit ({exc.problem})")
-        return unchecked
+        inherited = (
+            each
+            for each in recorded.restrictions
+            if not any(is_restriction_checked(each, permit) for permit in recorded.permits)
+        )
+        return list(
+            dict.fromkeys(
+                (*unchecked, *(f"an upstream `{get_setting_name(each.code)}`" for each in inherited))
+            )
+        )
 
     def _report(
         self, recorded: InputRelation, status: InspectionStatus, reason: str, table: LiveTable | None = None

@@ -229,7 +229,14 @@ class Gate:
                 warn_about_direct_writes(step, context, self.options.weak_signs)
         elif is_in_test_mode():
             log_ungoverned_step(context)
-        return StepResultInspector(context, step, self.is_any_governed)
+        if "dagster_dbt/select" in context.op_def.tags and not is_in_test_mode(context):
+            from comity.dagster_bridge.gate.dbt_declarations import warn_about_ineffective_declarations
+
+            warn_about_ineffective_declarations(context, self.get_client, self.options.weak_signs)
+        audit_step = self.get_audit_mode_step(context)
+        return StepResultInspector(
+            context, step, self.is_any_governed, audit_step.client if audit_step else None
+        )
 
     @raise_as_dagster_failures()
     def check_mappings(self, context: StepExecutionContext) -> None:
@@ -292,6 +299,9 @@ class Gate:
         governed = read_governed_assets(self.options.home) or fetch_governed_assets(self.get_client())
         guard = build_dbt_guard(context, command, self.options.definitions, governed, self.get_client)
         cached = self._get_cached_decision(context)
+        if guard is not None and cached.step is not None and cached.step.withholds_data:
+            # This step has a permit for its assets, but dbt wouldn't apply it.
+            guard = replace(guard, outputs=[])
         with cached.lock:
             if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
                 cached.dbt = cached.audit_step.plan_dbt_reports(context)

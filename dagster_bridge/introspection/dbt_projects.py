@@ -50,7 +50,7 @@ def find_dbt_assets(definitions: dg.Definitions | None) -> dict[dg.AssetKey, Dbt
 
 
 def find_dbt_settings(
-    asset: DbtAsset, definitions: dg.Definitions, context: StepExecutionContext | None = None
+    asset: DbtAsset, definitions: dg.Definitions, context: StepExecutionContext | None, default_target: str
 ) -> DbtSettings | None:
     """Return the settings of a model's `DbtCliResource` or `DbtProject`, or `None` if it has neither.
 
@@ -62,8 +62,8 @@ def find_dbt_settings(
         if _is_dbt_resource(resources.get(key)):
             scope = context if context is not None and key in context.job_def.resource_defs else definitions
             with open_resource(scope, key, None) as resource:
-                return _read_settings(project or resource, resource)
-    return _read_settings(project, project) if project is not None else None
+                return _read_settings(project or resource, resource, default_target)
+    return _read_settings(project, project, default_target) if project is not None else None
 
 
 def _is_dbt_resource(resource: object) -> bool:
@@ -78,12 +78,12 @@ def _is_dbt_resource(resource: object) -> bool:
     return any(isinstance(kind, type) and issubclass(kind, DbtCliResource) for kind in classes)
 
 
-def _read_settings(project: Any, resource: Any) -> DbtSettings:
+def _read_settings(project: Any, resource: Any, default_target: str) -> DbtSettings:
     folder = Path(project.project_dir).absolute()
     values = {
         "project-dir": folder,
         "profiles-dir": resource.profiles_dir and Path(resource.profiles_dir).absolute(),
         "profile": resource.profile,
-        "target": resource.target,
+        "target": resource.target or default_target,
     }
     return DbtSettings(folder, tuple(f"--{name}={value}" for name, value in values.items() if value))

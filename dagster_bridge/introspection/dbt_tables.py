@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property
@@ -86,26 +86,32 @@ class DbtTables:
         self.assets = find_dbt_assets(definitions)
         self._definitions, self._stack, self._context = definitions, stack, context
         self._processes: dict[DbtSettings, InspectionProcess] = {}
-        self._senders: dict[int, Callable[[TableRequest], TableResponse]] = {}
-        self._tables: dict[tuple[str, str], LiveTable] = {}
+        self._senders: dict[tuple[int, str], Callable[[TableRequest], TableResponse]] = {}
+        self._tables: dict[tuple[str, str, str], LiveTable] = {}
 
-    def open_table(self, asset: DbtAsset, relation: Relation | None = None) -> LiveTable:
-        """Open a relation of a model, by default the one that the project's current dbt target would build."""
-        if (key := (asset.name, relation.key if relation else "")) not in self._tables:
-            if (group := id(asset.definition)) not in self._senders:
-                self._senders[group] = self._start_dbt(asset)
+    def open_table(self, asset: DbtAsset, relation: Relation | None = None, target: str = "") -> LiveTable:
+        """Open a relation of a model, by default the one that dbt would build. `target` applies if none is set."""
+        if (key := (asset.name, target, relation.key if relation else "")) not in self._tables:
+            if (group := (id(asset.definition), target)) not in self._senders:
+                self._senders[group] = self._start_dbt(asset, target)
             table = self._tables[key] = LiveTable(self._senders[group], asset, relation)
-            self._tables.setdefault((asset.name, table.relation.key), table)
+            self._tables.setdefault((asset.name, target, table.relation.key), table)
         return self._tables[key]
 
-    def open_tables(self, asset: DbtAsset, others: Iterable[Relation | None]) -> list[LiveTable]:
-        """Open the current target's relation of a model, followed by those of `others` that differ from it."""
-        return list(dict.fromkeys(self.open_table(asset, relation) for relation in (None, *others)))
+    def find_target(self, asset: DbtAsset, built: Relation | None) -> str:
+        """Return the target of the latest build if the project seems to pass it to `dbt.cli`, or else `""`.
 
-    def _start_dbt(self, asset: DbtAsset) -> Callable[[TableRequest], TableResponse]:
+        That is the case if the manifest names that build's table, and the default target has another, unreadable one.
+        """
+        own = self.open_table(asset).description
+        if built is None or not own.error or get_manifest_relation(asset, "").name != built.name:
+            return ""
+        return built.target if own.relation is None or own.relation.name != built.name else ""
+
+    def _start_dbt(self, asset: DbtAsset, target: str) -> Callable[[TableRequest], TableResponse]:
         error = "The model has no DbtCliResource or DbtProject. Specify its table in `comity/data` metadata."
         try:
-            if settings := find_dbt_settings(asset, self._definitions, self._context):
+            if settings := find_dbt_settings(asset, self._definitions, self._context, target):
                 if settings not in self._processes:
                     self._processes[settings] = InspectionProcess(
                         settings.folder, settings.options, self._stack

@@ -157,6 +157,10 @@ class ResultInspector(Protocol):
         """Return the part of a step's result that Dagster may see, or raise an error if Dagster may see none of it."""
         ...
 
+    def summarize_warnings(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that combines similar warnings about a step's results into one."""
+        ...
+
 
 def get_current_step() -> StepExecutionContext | None:
     """Return the context of the step that this thread is executing.
@@ -738,8 +742,9 @@ def _inspect_return_value(result: object, inspector: ResultInspector | None) -> 
 
 
 def _inspect_results(results: Iterable[Any], inspector: ResultInspector) -> Iterator[Any]:
-    for result in results:
-        yield inspector.inspect_result(result)
+    with inspector.summarize_warnings():
+        for result in results:
+            yield inspector.inspect_result(result)
 
 
 async def _inspect_async_results(

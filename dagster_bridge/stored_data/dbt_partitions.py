@@ -131,8 +131,12 @@ class StoredDbtModels:
     ) -> StoredPartition:
         """Open the table of the current dbt target. An inspection also opens the recorded table, if that differs."""
         asset = self.assets[key]
-        recorded = self._recorded.get(PartitionName(asset.name, partition)) if is_inspection else None
-        tables = self._tables.open_tables(asset, [recorded.relation] if recorded else [])
+        recorded = self._recorded.get(PartitionName(asset.name, partition))
+        built = recorded.relation if recorded else None
+        target = self._tables.find_target(asset, built)
+        tables = [
+            self._tables.open_table(asset, each, target) for each in (None, built if is_inspection else None)
+        ]
         own, readable = tables[0], [table for table in tables if not table.description.error]
         if own.description.error and not own.description.is_missing:
             if is_inspection:
@@ -142,7 +146,7 @@ class StoredDbtModels:
         if not readable:
             raise FileMissingError(own.description.error)
         stored = DbtPartition(asset=asset, table=readable[-1], rules=self._rules, recorded=recorded)
-        if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
+        if is_inspection and recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
             stored.other = own
         if is_inspection:
             stored.deferred_digest = "" if stored.table is stored.other else record.digest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from comity.node.client.step_schemas import PermittedOutput
+from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
 
 
@@ -20,7 +20,7 @@ class RelationsRequest:
     realm: str = ""
     """The step's preview. Defaults to the environment of runs that specify no credential."""
     with_permits: bool = False
-    """Whether to fill in `InputRelation.permits`."""
+    """Whether to fill in the `permits` and `previous_digest` of each input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +55,13 @@ class InputRelation:
     """None if dbt didn't build the version, or built it before Comity 0.7.0."""
     is_protected: bool
     """Whether the version is an export, or had anything withheld from it."""
-    has_restrictions: bool
-    """Whether masks, row filters, or group sizes were applied to the version or to its inputs."""
+    restrictions: list[CodedReason]
+    """The masks, row filters, and group sizes that were applied to the version or to its inputs."""
     earlier: list[EarlierBuild] = field(default_factory=list[EarlierBuild])
     permits: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
     """The version's permit in each coalition."""
+    previous_digest: str = ""
+    """The content digest of the version before it, which a blue/green swap moves into the relation."""
 
     def find_earlier_build(self, relation: Relation) -> EarlierBuild | None:
         return next((build for build in self.earlier if build.relation.key == relation.key), None)
@@ -74,7 +76,7 @@ class InputRelation:
             return True
         if earlier := self.find_earlier_build(relation):
             return earlier.is_equivalent
-        return not (self.is_protected or self.has_restrictions)
+        return not (self.is_protected or self.restrictions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -94,6 +94,8 @@ class RelationBuild:
     """If there are protections, the case-folded columns of the model's query, including the withheld ones."""
     definition: str = ""
     """For a relation that stores its query, such as a materialized view, a digest of that query if it is known."""
+    other_relations: list[Relation] = field(default_factory=list[Relation])
+    """The relations that the step built earlier under the same permit, as in a loop over the targets of tenants."""
 
 
 @dataclass(frozen=True, slots=True)

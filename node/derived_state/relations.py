@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 
 import msgspec
@@ -21,6 +22,7 @@ from comity.node.client.stored_data_schemas import PartitionName, Relation, Rela
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.record_gaps import has_record_gap
 from comity.node.derived_state.replaced_versions import ReplacedVersion
@@ -42,7 +44,16 @@ def remember_build(core: CoalitionCore, version_id: bytes, build: RelationBuild)
                 realm, body.asset, body.partition, body.generation, msgspec.json.encode(build.relation)
             )
         )
-        store.save(RelationRow(realm, build.relation.key, body.asset, version_id, msgspec.json.encode(build)))
+        for relation in (*build.other_relations, build.relation):
+            is_measured = relation is build.relation
+            stored = replace(
+                build, relation=relation, other_relations=[], definition=build.definition * is_measured
+            )
+            store.save(
+                RelationRow(
+                    realm, relation.key, body.asset, version_id, int(is_measured), msgspec.json.encode(stored)
+                )
+            )
 
 
 def find_version_relation(core: CoalitionCore, version: Version) -> Relation | None:
@@ -64,11 +75,15 @@ class RelationIndex:
         self._versions: dict[bytes, ReplacedVersion | None] = {}
 
     @cached_property
-    def _builds(self) -> defaultdict[str, dict[bytes, RelationBuild]]:
-        """The latest build into each relation, by asset ID and version ID."""
-        builds = defaultdict[str, dict[bytes, RelationBuild]](dict)
-        for row in self._core.coalitions.first.store.find_all(RelationRow, self._realm):
-            builds[row.asset][row.version] = msgspec.json.decode(row.build, type=RelationBuild)
+    def _builds(self) -> defaultdict[str, dict[RelationRow, RelationBuild]]:
+        """The latest build into each relation, by asset ID. A preview also sees the relations that it hasn't built."""
+        builds = defaultdict[str, dict[RelationRow, RelationBuild]](dict)
+        store, realms = (
+            self._core.coalitions.first.store,
+            dict.fromkeys((get_default_environment(self._core), self._realm)),
+        )
+        for row in {row.key: row for realm in realms for row in store.find_all(RelationRow, realm)}.values():
+            builds[row.asset][row] = msgspec.json.decode(row.build, type=RelationBuild)
         return builds
 
     def describe_outputs(self, names: Sequence[str]) -> RelationsResponse:
@@ -103,14 +118,15 @@ class RelationIndex:
         earlier = [
             EarlierBuild(
                 build.relation,
-                _get_digest(version),
+                _get_digest(version) if row.is_measured else "",
                 current is not None
                 and _has_protections_of(build, current)
                 and _is_equivalent(version, latest),
             )
-            for version_id, build in builds.items()
-            if build is not current and (version := self._find_version(version_id))
+            for row, build in builds.items()
+            if build is not current and (version := self._find_version(row.version))
         ]
+        previous = self._find_version(latest.body.previous) if with_permits and latest.body.previous else None
         return InputRelation(
             name.asset,
             name.partition,
@@ -118,7 +134,8 @@ class RelationIndex:
             _get_digest(latest),
             relation,
             is_protected=current is not None and bool(current.protections),
-            has_restrictions=bool(latest.restrictions),
+            restrictions=latest.restrictions,
+            previous_digest=_get_digest(previous) if previous else "",
             earlier=earlier,
             permits=list(_iter_permits(latest)) if with_permits else [],
         )

@@ -45,6 +45,11 @@ def replace_jinja(code: str) -> str:
     )
 
 
+def has_generated_sql(code: str) -> bool:
+    """Check whether a model's code has macros or loops, whose output can't be predicted."""
+    return replace_jinja(code) != _replace_references(code)
+
+
 def _replace_references(code: str) -> str:
     return _TABLE.sub(_format_table_placeholder, _NO_OUTPUT_JINJA.sub(" ", code))
 

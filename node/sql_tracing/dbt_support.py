@@ -98,6 +98,10 @@ _IDENTIFIERS: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|`([^`]+)`|(
 """Matches the quoted and unquoted identifiers in a SQL fragment, skipping string literals."""
 _JINJA_STRING: Final = r""""(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'"""
 _JINJA_CODE: Final = re.compile(rf"\{{#.*?#\}}|\{{[{{%]((?:{_JINJA_STRING}|(?![}}%]\}}).)*+)", re.DOTALL)
+_JINJA_QUERY_BLOCK: Final = re.compile(
+    r"\{%-?\s*(set\s+\w+\s*-?%\}|call\b).*?\{%-?\s*end(set|call)\b", re.DOTALL
+)
+"""Matches a block of SQL that a model runs separately, such as with `run_query`."""
 _USE_TABLE: Final = "Set materialized='table', or apply the rule to a downstream table."
 _USE_PYTHON: Final = "Apply the rule in a Python asset that returns a DataFrame instead."
 
@@ -233,8 +237,11 @@ def _predict_own_columns(model: ModelSettings) -> set[str]:
     strings = (
         text for code in _list_blocks_with_this(model.raw_code) for text in re.findall(_JINJA_STRING, code)
     )
+    blocks = (
+        block[0] for block in _JINJA_QUERY_BLOCK.finditer(model.raw_code) if has_this_reference(block[0])
+    )
     in_sql = find_names_read_with_table(replace_jinja(model.raw_code), "", "this", follows_stars=False)
-    return {*re.findall(r"\w+", " ".join(strings).casefold()), *(in_sql or ())}
+    return {*re.findall(r"\w+", " ".join((*strings, *blocks)).casefold()), *(in_sql or ())}
 
 
 def explain_own_column(column: str, action: str) -> str:

@@ -68,7 +68,13 @@ def find_names_read_with_table(
         select, own = reference.parent_select or tree, ("", reference.alias_or_name.casefold())
         parts = list(select.walk(prune=lambda part: part.key == "with"))
         columns = (part for part in parts if part.key == "column" and not part.is_star)
-        names |= {column.name.casefold() for column in columns if column.table.casefold() in own}
+        # A qualifier that isn't a table is a struct column.
+        others = {
+            part.alias_or_name.casefold() for part in tree.find_all(exp.Table, exp.Subquery)
+        }.difference(own)
+        for path in ([part.name.casefold() for part in column.parts] for column in columns):
+            if len(path) == 1 or path[0] not in others:
+                names.update(path[1:] if path[0] == own[1] and path[1:] else path)
         joins = [part for part in parts if part.key == "join"]
         names |= {name.name.casefold() for join in joins for name in join.args.get("using") or ()}
         if own[1] in names or any(join.method == "NATURAL" for join in joins):

@@ -169,7 +169,8 @@ class VersionFactsRow(TableRow, frozen=True):
 class RelationRow(TableRow, frozen=True):
     """The latest version that dbt built into a relation, with its `RelationBuild` as JSON.
 
-    See `node/derived_state/relations.py`.
+    `is_measured` is 0 if the step built several relations, and the version's content is that of another one. See
+    `node/derived_state/relations.py`.
     """
 
     table = "relations"
@@ -177,6 +178,7 @@ class RelationRow(TableRow, frozen=True):
     key: str
     asset: str
     version: bytes
+    is_measured: int
     build: bytes
 
 

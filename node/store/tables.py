@@ -207,7 +207,10 @@ CREATE TABLE version_facts (
     PRIMARY KEY (realm, asset, partition)
 )""",
     10: """
-CREATE TABLE relations (realm VARCHAR, key VARCHAR, asset VARCHAR, version BLOB, build BLOB, PRIMARY KEY (realm, key));
+CREATE TABLE relations (
+    realm VARCHAR, key VARCHAR, asset VARCHAR, version BLOB, is_measured SMALLINT, build BLOB,
+    PRIMARY KEY (realm, key)
+);
 CREATE TABLE version_relations (
     realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, relation BLOB,
     PRIMARY KEY (realm, asset, partition)

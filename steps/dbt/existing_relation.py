@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -17,7 +18,7 @@ from comity.steps.dbt.restricting import needs_explicit_columns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_value_obligations
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
-_REBUILD: Final = "Run dbt with --full-refresh to rebuild it."
+_REBUILD: Final = "Run dbt with --full-refresh, in a governed step, to rebuild it."
 
 
 def require_permitted_existing_rows(model: DbtModel, permitted: PermittedOutput) -> str:
@@ -81,18 +82,20 @@ class StoredQuery:
 
     def require_recorded_query(self) -> None:
         """Raise `UnwritableError` if dbt will keep a query that isn't the model's, as far as the node knows."""
-        # An unknown query may have a `*` that lets the relation gain columns.
-        is_comparable = bool(self._recorded) or self._needs_columns
-        if is_comparable and self._recorded != self.digest and self._model.will_keep_stored_query():
+        model = self._model
+        if self._recorded == self.digest or model.dialect == "postgres" or not model.will_keep_stored_query():
+            return
+        # A `*` in an unknown query lets the relation gain columns.
+        if self._recorded or (self._needs_columns and re.search(r"(?<![(/])\*(?!/)", model.sql)):
             raise self._build_error()
 
     def compare_unrecorded_query(self) -> None:
         """Compare the model's final SQL with a kept query that the node doesn't know, or else warn about that query."""
         model = self._model
-        if self._recorded or not model.will_keep_stored_query():
+        if self._recorded == self.digest or not model.will_keep_stored_query():
             return
         is_same = _has_same_postgresql_definition(model) if model.dialect == "postgres" else None
-        if is_same is None:
+        if is_same is None and not self._recorded:
             self.digest = ""
             self.warnings.append(
                 f"dbt only refreshed the {_get_kind(model)} {model.name}, and Comity doesn't know which SQL defines it."
@@ -103,7 +106,7 @@ class StoredQuery:
 
     def _build_error(self) -> UnwritableError:
         problem = (
-            f"The {_get_kind(self._model)} wasn't created from the model's current SQL and permit, and dbt would only"
+            f"The {_get_kind(self._model)} isn't known to have the model's current SQL, and dbt would only"
             " refresh it with its old query."
         )
         return build_unwritable_error(NOT_ENFORCEABLE, problem, _REBUILD)

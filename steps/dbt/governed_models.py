@@ -159,6 +159,10 @@ class PermitEnforcer:
             stored_query.compare_unrecorded_query()
         except UnwritableError as exc:
             notes = [f"Rows that exceeded the permit were moved to {state.backup}."] if state.backup else []
+            if state.failure_tables:
+                notes.append(
+                    f"Failing rows from earlier tests may remain in {format_truncated_list(state.failure_tables)}."
+                )
             if model.has_run_pre_hooks:
                 notes.append(
                     "The model's pre-hooks have already run, so any rows that they deleted may now be missing."

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from dataclasses import replace
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import CodedReason, PermittedOutput
+from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import trace_column_sources
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (
@@ -49,8 +52,21 @@ def withhold_derived_columns(
         `UnwritableError`: if a column inherits a class that the permit doesn't withhold, and the column's record would
             omit that class.
     """
+    if permitted.classed and not permitted.columns and model.may_hide_renamed_columns:
+        # A source has no record, so its columns get their classes from the names that the policy lists for this model.
+        permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
+    if model.materialized == "metric_view":
+        # The definition is YAML, so any column may be derived from any input column.
+        definition: Any = import_module("yaml").safe_load(model.sql)
+        names = (
+            entry["name"]
+            for part in ("dimensions", "fields", "measures")
+            for entry in definition.get(part) or ()
+        )
+        sources = SqlSources([(name, frozenset({ALL_COLUMNS})) for name in names], complete=False)
+        return propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
     is_unrestricted = permitted.all_columns and not (permitted.columns or permitted.withheld_keys)
     if model.is_metered and is_unrestricted and not (model.has_header or model.has_pre_hooks):
         # If no column loses a class, there is no need to ask the warehouse how it spells the result's columns.

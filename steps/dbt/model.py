@@ -14,7 +14,9 @@ from typing import Any, Final
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import Relation
+from comity.node.sql_tracing.dbt_declarations import has_classified_source
 from comity.node.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
+from comity.node.sql_tracing.dbt_forecast import has_generated_sql
 from comity.node.sql_tracing.dbt_support import (
     COLUMN_SETTINGS,
     POSTGRESQL_NAME_BYTES_MAX,
@@ -84,6 +86,12 @@ class DbtModel:
         return replace(
             self.settings, is_refreshed=is_refreshed, reads_itself=self.reads_itself or will_read_itself
         )
+
+    @property
+    def may_hide_renamed_columns(self) -> bool:
+        """Whether only the compiled SQL can show that the model renames a column that has a class by its name."""
+        is_generated = has_generated_sql(self._node.raw_code) or bool(getattr(self._node, "extra_ctes", ()))
+        return is_generated or has_classified_source(self._context["graph"], self.id)
 
     @property
     def kind(self) -> str:
@@ -488,6 +496,9 @@ class DbtModel:
 
     def drop_stored_failures(self) -> str:
         """Drop the table in which a test has stored failing rows, and report the outcome if there is such a table."""
+        # In a project that ignores custom schemas, the test's name may belong to an unrelated table.
+        if not (self._node.should_store_failures or self._node.schema.lower().endswith("dbt_test__audit")):
+            return ""
         # dbt's cache omits a table that dbt dropped in a transaction that was then rolled back.
         for relation in self._adapter.list_relations_without_caching(
             self._relation_name.without_identifier()

@@ -170,6 +170,14 @@ def read_plan(path: Path) -> DbtPlan:
     return plan
 
 
+def _add_earlier_relations(result: ModelResult, earlier: ModelResult | None) -> ModelResult:
+    if result.build is None or earlier is None or earlier.build is None:
+        return result
+    relations = (*earlier.build.other_relations, earlier.build.relation)
+    others = [relation for relation in relations if relation.key != result.build.relation.key]
+    return replace(result, build=replace(result.build, other_relations=others))
+
+
 class ModelResultsFile:
     """The JSON Lines file in which dbt processes report the models that they built. Each line is read only once."""
 
@@ -196,7 +204,7 @@ class ModelResultsFile:
                     if not line.endswith(b"\n"):
                         break
                     built = msgspec.json.decode(line, type=ModelResult)
-                    self._built[built.model] = built
+                    self._built[built.model] = _add_earlier_relations(built, self._built.get(built.model))
                     self._offset += len(line)
         except FileNotFoundError:
             pass

@@ -30,11 +30,12 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
         and (added := _find_added_columns(model, permitted, query_columns))
     ):
         names = format_truncated_list(added)
-        if model.has_post_hooks and model.drop_columns(added):
-            return f"The rows were kept, but these columns, which the query doesn't return, were dropped: {names}."
+        # A hook or Python code can fill a column with anything.
+        if (model.has_post_hooks or model.kind == "python") and model.drop_columns(added):
+            return f"The rows were kept, but these unexpected columns were dropped: {names}."
         return (
-            f"The table was kept with its history, and is still readable, because the model's query doesn't return"
-            f" these columns: {names}. If dbt's adapter added them, allow them in the policy. Otherwise, drop them now."
+            f"The table was kept for its history, so these unexpected columns are still readable: {names}. If dbt's"
+            " adapter added them, allow them in the policy. Otherwise, drop them now."
         )
     if not model.is_local or model.get_relation().type != "table":
         # A renamed table would keep its grants, and a copy would inherit those of its schema.

@@ -35,17 +35,22 @@ def require_no_pseudonyms(names: Sequence[str], permitted: PermittedOutput) -> N
             raise build_unwritable_error(NOT_ENFORCEABLE, problem)
 
 
+def is_restriction_checked(restriction: CodedReason, permitted: PermittedOutput) -> bool:
+    """Check whether a restriction in a record is one of a permit's own obligations."""
+    return any(
+        obligation.code == restriction.code
+        and restriction.parameters.items() <= obligation.parameters.items()
+        for obligation in permitted.obligations
+    )
+
+
 def require_restrictions_kept(restrictions: Iterable[CodedReason], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if a record lists a restriction that checking the permit wouldn't prove.
 
     A new record inherits these `restrictions` from the replaced one, so it would state them without evidence.
     """
     for restriction in restrictions:
-        if not any(
-            obligation.code == restriction.code
-            and restriction.parameters.items() <= obligation.parameters.items()
-            for obligation in permitted.obligations
-        ):
+        if not is_restriction_checked(restriction, permitted):
             problem = (
                 f"Its record states that `{get_setting_name(restriction.code)}` was applied upstream or under an"
                 " earlier policy, which the changed rows can't prove."
