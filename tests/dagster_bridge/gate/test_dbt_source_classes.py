@@ -36,6 +36,8 @@ FILES = {
     "models/staged.sql": """select "Next Kin" as who, icd as code, plan from {{ source('main', 'people') }}""",
     "models/looped.sql": "select {% for c in ['icd'] %} {{ c }} as {{ c }}_z {% endfor %}"
     " from {{ source('main', 'people') }}",
+    "models/undeclared.sql": "select {% for c in ['last_name'] %} {{ c }} as z_{{ loop.index }} {% endfor %}"
+    " from main.staff",
     **{f"models/{name}.sql": "select * from {{ ref('staged') }}" for name in ("a_export", "one", "two")},
 }
 
@@ -46,6 +48,7 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
     assert list(iter_dbt_targets(defs)) == [("dev", ["dev"])]
     with duckdb.connect(tmp_path / "study.duckdb") as database:
         database.execute("""create table people as select 'Ada' as "Next Kin", 'J45' as icd, 'a' as plan""")
+        database.execute("create table staff as select 'Lovelace' as last_name")
     classes = collect_source_classes(read_asset_declarations(*defs.assets))
     files, _ = generate_policy_files(
         discover_tables(defs), ["main/people"], is_closed=True, source_classes=classes
@@ -61,6 +64,6 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
         await materialize_in_thread(list(defs.assets), resources=defs.resources)
     with duckdb.connect(tmp_path / "study.duckdb") as database:
         assert database.sql("from a_export").columns == ["plan"]
-        assert ("looped",) not in database.sql("show tables").fetchall()
+        assert {("looped",), ("undeclared",)}.isdisjoint(database.sql("show tables").fetchall())
     assert ["one, two" in text for text in warnings if "unclassified" in text] == [True]
     assert ["column plan" in text for text in warnings if "source.study.main.people" in text] == [True]

@@ -33,6 +33,13 @@ _temporaries = {}
 
 
 def split_statement(cursor, statement):
+    # dbt omits the keyword SCHEMA, without which fakesnow lists the session's schema instead of the requested one.
+    if (
+        isinstance(statement, exp.Show)
+        and statement.name.upper() == "OBJECTS"
+        and statement.args.get("scope")
+    ):
+        statement.set("scope_kind", "SCHEMA")
     # DuckDB can't put a temporary relation in a schema. Create a permanent one, and drop it at logout.
     if isinstance(statement, exp.Create) and (temporary := statement.find(exp.TemporaryProperty)):
         table = statement.this.find(exp.Table)
