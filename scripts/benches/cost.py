@@ -141,7 +141,7 @@ def format_results_table(figures: Sequence[Mapping[str, Any]], times: Mapping[st
         rows.append(
             (name, format_spread(f"{name}_governed"), format_spread(f"{name}_plain"), f"{entry['ratio']:.3f}")
         )
-    return "\n".join("{:<16}{:>30}{:>30}{:>8}".format(*row) for row in rows)
+    return "\n".join("{:<24}{:>30}{:>30}{:>8}".format(*row) for row in rows)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
