@@ -98,8 +98,9 @@ def withhold_derived_columns(
 def _format_class_remedy(data_class: str) -> str:
     meta = f"{{comity: {{data_class: {data_class}}}}}"
     return (
-        "List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`:"
-        f" {meta}"
+        "If the model uses macros, such as `dbt_utils.star`, run `dbt compile` so that Dagster's manifest has"
+        " the expanded SQL, and then reload the definitions. Otherwise, list the column and its sources"
+        f" explicitly in the SQL, or assign the class in the column's `meta`: {meta}"
     )
 
 

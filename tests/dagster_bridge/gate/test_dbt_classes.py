@@ -97,6 +97,7 @@ async def test_personal_names_never_reach_outgoing_dbt_tables(
         assert not {"lost", "kept"} & made.keys()
         assert "existing rows contain values in column 'text', which a permit now withholds" in said
         assert "Column 'name_2' may be derived from column 'name' with the class personal" in said
+        assert "run `dbt compile` so that Dagster's manifest has the expanded SQL" in said
         assert [columns(each) for each in ("unpacked", "united", "looped")] == [["days"], ["beds"], ["days"]]
         assert made["out/united"]["comity/columns_withheld"] == ["label"]
         assert {name for name in made if name.startswith("closed/")} == {"closed/latest", "closed/fields"}
