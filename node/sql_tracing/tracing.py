@@ -41,6 +41,7 @@ _qualify: Any = import_module("sqlglot.optimizer.qualify").qualify
 _MappingSchema: Any = import_module("sqlglot.schema").MappingSchema
 
 _Columns = list[tuple[str, frozenset[str]]]
+_Sources = dict[str, frozenset[str]]
 
 
 def trace_with_sqlglot(
@@ -137,15 +138,42 @@ def _trace_result_columns(
     if {id(query) for query in tree.find_all(exp.Select)} - {id(sub.expression) for sub in scope.traverse()}:
         raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
-    return [
-        (
-            name,
-            _collect_leaf_sources(
-                _lineage(f"{PLACEHOLDER_PREFIX}{index}", tree, **options), tables, all_sources
-            ),
-        )
-        for index, name in enumerate(names)
-    ]
+    copied, columns = _trace_copied_columns(scope, tables, {}), _Columns()
+    for index, name in enumerate(names):
+        alias = f"{PLACEHOLDER_PREFIX}{index}"
+        if (sources := copied.get(alias)) is None:
+            sources = _collect_leaf_sources(_lineage(alias, tree, **options), tables, all_sources)
+        columns.append((name, sources))
+    return columns
+
+
+def _trace_copied_columns(scope: Any, tables: QueryTables, traced: dict[int, _Sources]) -> _Sources:
+    """Return the sources of the columns that a qualified SELECT copies unchanged from a table.
+
+    Most columns are such copies, and sqlglot is slow to build a lineage graph for each. The copy may pass through CTEs
+    and subqueries. All other columns are omitted.
+
+    Args:
+        traced: the results so far, keyed by the `id` of their scope.
+    """
+    if id(scope) in traced:
+        return traced[id(scope)]
+    traced[id(scope)], copied = {}, _Sources()
+    items = scope.expression.selects if isinstance(scope.expression, exp.Select) else ()
+    counts = Counter(item.alias for item in items)
+    for item in items:
+        column, available = item.this, _Sources()
+        if not isinstance(column, exp.Column) or counts[item.alias] > 1:
+            continue
+        source = scope.sources.get(column.table)
+        if isinstance(source, exp.Table):
+            available = tables.columns.get(source.name, {})
+        elif isinstance(source, scopes.Scope):
+            available = _trace_copied_columns(source, tables, traced)
+        if column.name in available:
+            copied[item.alias] = available[column.name]
+    traced[id(scope)] = copied
+    return copied
 
 
 def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozenset[str]) -> frozenset[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
@@ -22,6 +22,7 @@ from comity.protocol.decision_inputs.column_classes import (
     list_name_and_wildcard_keys,
 )
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
+from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.enforcement.column_names import (
     find_allowed_columns,
@@ -166,5 +167,6 @@ def split_column_keys(joined: str) -> set[str]:
     return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}
 
 
-def _compute_matching_keys(name: str) -> set[str]:
-    return {key.hex() for key in list_name_and_wildcard_keys(escape_column_name(name))}
+@lru_cache(maxsize=2 * COLUMNS_MAX)
+def _compute_matching_keys(name: str) -> frozenset[str]:
+    return frozenset(key.hex() for key in list_name_and_wildcard_keys(escape_column_name(name)))
