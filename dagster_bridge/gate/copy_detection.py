@@ -61,8 +61,6 @@ def check_output_for_copies(
     name, intent_before = "/".join(key.path), step.response.intent
 
     def extract_tables(value: object) -> object:
-        from comity.steps.tables.table_inspection import inspect_table_value
-
         if is_engine_output(step, context, key, value) and not isinstance(value, Query):
             from comity.steps.engines.reading import load_comparison_sample
 
@@ -76,6 +74,8 @@ def check_output_for_copies(
             None: manager.described(value) if isinstance(manager, VerifyingIOManager) else value
         }
         if location is not None and not isinstance(location, Table) and not is_table(value):
+            from comity.steps.tables.table_inspection import inspect_table_value
+
             for partition in list_output_partitions(context, key):
                 # If the location can't be read, the later check of the stored data reports it.
                 with contextlib.suppress(Exception):

@@ -335,15 +335,16 @@ def report_table_columns(
     """
     if isinstance(value, Query):
         return value
-    from comity.steps.tables.column_shapes import compute_column_shapes
-    from comity.steps.tables.column_values import tee_table
-
     table, names = value, list[str]()
     # Ignore errors here. The later check of the result reports what is wrong with it.
     with contextlib.suppress(ComityError):
         names = _list_column_names(table := describe(value))
     if not names:
         return value
+    # These modules import pandas, which a step without a table, such as a dbt step, doesn't need.
+    from comity.steps.tables.column_shapes import compute_column_shapes
+    from comity.steps.tables.column_values import tee_table
+
     undecided = output.find_columns_to_profile(names)
     if undecided:
         readable, replacement = tee_table(value)
@@ -352,8 +353,16 @@ def report_table_columns(
     return value
 
 
+def _has_no_value(table: object) -> bool:
+    """Check, without importing pandas, whether a result is `None` or a dictionary that contains only `None`."""
+    parts = cast("dict[object, object]", table).values() if type(table) is dict else [table]
+    return all(part is None for part in parts)
+
+
 def _list_column_names(table: object) -> list[str]:
     """Return the column names of a table, of a store's description of a table, or of a mapping of tables."""
+    if _has_no_value(table):
+        return []
     from comity.steps.tables.table_inspection import InspectedTable, find_column_names
 
     if isinstance(table, InspectedTable):
