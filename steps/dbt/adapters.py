@@ -51,7 +51,7 @@ _BIGQUERY_TYPES: Final = {"INTEGER": "INT64", "FLOAT": "FLOAT64"}
 
 def create_dbt_engine(adapter: Any) -> Engine:
     if adapter.type() == "duckdb":
-        return DuckDBEngine(adapter.connections.get_thread_connection().handle.cursor())
+        return _DbtDuckDBEngine(adapter.connections.get_thread_connection().handle.cursor())
     if engine_class := _DRIVER_ENGINES.get(adapter.type()):
         return engine_class(adapter.connections.get_thread_connection().handle)
     default = _ListedEngine if adapter.type() in DIALECTS else _UnlistedEngine
@@ -68,6 +68,28 @@ def build_cast(adapter: str, value: str, kind: ColumnKind) -> str:
 def _build_cast_template(adapter: str, kind: ColumnKind) -> str:
     cast = importlib.import_module("sqlglot").exp.cast("comity_value", _SQLGLOT_TYPES.get(kind, kind))
     return str(cast.sql(adapter)).replace("comity_value", "{0}")
+
+
+class _DbtDuckDBEngine(DuckDBEngine):
+    """Describes each table only once in a read-only transaction, where its columns can't change."""
+
+    _column_cache: dict[str, dict[str, str]] | None = None
+
+    @contextmanager
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
+        with super().open_transaction(writes=writes):
+            self._column_cache = None if writes else {}
+            try:
+                yield
+            finally:
+                self._column_cache = None
+
+    def get_column_types(self, rows: str) -> dict[str, str]:
+        if self._column_cache is None:
+            return super().get_column_types(rows)
+        if rows not in self._column_cache:
+            self._column_cache[rows] = super().get_column_types(rows)
+        return dict(self._column_cache[rows])
 
 
 class _DbtPostgreSQLEngine(PostgreSQLEngine):

@@ -21,6 +21,8 @@ the reader of any IO manager can compare.
 """
 FIXED_WIDTH_CELL_BYTES: Final = 8
 """The assumed size of a fractional number or a timestamp. Other cells are sized by the length of their text."""
+_INTEGER_CHARS_MAX: Final = 40
+"""The length of the longest 128-bit integer, including its sign."""
 
 
 def measure_relation(
@@ -36,12 +38,21 @@ def measure_relation(
 
 
 def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
-    sizes = [
-        f"count(*) * {FIXED_WIDTH_CELL_BYTES}"
-        if engine.get_type_family(type_name) in ("fraction", "time", "zoned")
-        else f"sum(length(cast({engine.quote_identifier(column)} as text)))"
-        for column, type_name in engine.get_column_types(name).items()
-    ]
+    fixed_bytes, integers, others = 0, list[str](), list[str]()
+    for column, type_name in engine.get_column_types(name).items():
+        family = engine.get_type_family(type_name)
+        if family in ("fraction", "time", "zoned"):
+            fixed_bytes += FIXED_WIDTH_CELL_BYTES
+        else:
+            size = f"sum(length(cast({engine.quote_identifier(column)} as text)))"
+            (integers if family == "whole" else others).append(size)
     first_rows = f"(select * from {name} comity_rows limit {ROWS_MAX + 1})"
-    rows, *column_bytes = engine.compute_aggregates(first_rows, ["count(*)", *sizes])
-    return rows <= ROWS_MAX and sum(column_bytes) <= BYTES_MAX
+    rows, *column_bytes = engine.compute_aggregates(first_rows, ["count(*)", *others])
+    spare_bytes = BYTES_MAX - rows * fixed_bytes - sum(column_bytes)
+    if rows > ROWS_MAX or spare_bytes < 0:
+        return False
+    # Measure the integers only if their lengths could make a difference.
+    return (
+        rows * len(integers) * _INTEGER_CHARS_MAX <= spare_bytes
+        or sum(engine.compute_aggregates(first_rows, integers)) <= spare_bytes
+    )

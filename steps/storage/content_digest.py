@@ -34,6 +34,9 @@ ELEMENTS_MAX: Final = 1_000_000
 """The maximum number of elements, such as dictionary entries, in a value that isn't a table. Hashing this many takes
 seconds.
 """
+# Arrow takes longer to infer a Python value's type than to process a small column.
+_NULL_DOUBLE: Final = pa.scalar(None, pa.float64())
+_ZERO_DOUBLE: Final = pa.scalar(0.0, pa.float64())
 
 
 def compute_content_digest(value: object) -> MeasuredVersion:
@@ -132,11 +135,11 @@ def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
     exact: Any = None
     if pa.types.is_floating(kind):
         # Treat NaN as null, and normalize -0.0 to 0.0.
-        doubles = pc.if_else(pc.is_nan(doubles), None, pc.add(doubles, 0.0))
+        doubles = pc.if_else(pc.is_nan(doubles), _NULL_DOUBLE, pc.add(doubles, _ZERO_DOUBLE))
     elif pa.types.is_decimal(kind) and kind.precision > DIGITS_EXACT:
         exact = [None if cell is None else _format_if_double_is_inexact(cell) for cell in column.to_pylist()]
     elif not pa.types.is_decimal(kind) and kind.bit_width > _SAFE_BITS:
-        values = column.fill_null(0).to_numpy()
+        values = (column.fill_null(0) if column.null_count else column).to_numpy()
         if (values > EXACT_INTEGER_MAX).any() or (values < -EXACT_INTEGER_MAX).any():
             exact = [
                 None if cell is None else _format_if_double_is_inexact(Decimal(cell))

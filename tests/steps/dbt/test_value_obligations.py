@@ -375,6 +375,19 @@ def test_large_model_digest_is_computed_in_database(
     assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)
 
 
+@pytest.mark.parametrize(("limit", "is_loaded"), [(29, False), (38, False), (39, True), (150, True)])
+def test_size_limit_counts_integers_by_their_digits(
+    database: Database, limit: int, monkeypatch: pytest.MonkeyPatch, *, is_loaded: bool
+) -> None:
+    monkeypatch.setattr(relation_content, "BYTES_MAX", limit)
+    rows = "select 'ab' as a, 100 as b, date '2020-01-01' as c from generate_series(1, 3)"
+    database.run(f"drop table if exists built; create table built as {rows}")
+    engine = database.create_model("").engine
+    with engine.open_transaction(writes=False):
+        content = relation_content.measure_relation(engine, "built", should_hash=True)
+    assert is_engine_table(content.media_type) != is_loaded
+
+
 def test_model_reading_own_pseudonyms_through_view_is_refused() -> None:
     with duckdb.connect() as connection:
         connection.execute(
