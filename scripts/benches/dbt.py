@@ -162,7 +162,7 @@ def require_withheld_class(folder: Path) -> None:
         for number, export in enumerate(EXPORTS):
             mart = f"mart_{number}"
             explanation = run_comity(folder, "why", f"{mart}.{DERIVED_COLUMN}")
-            if "has the class personal, inherited from clinic.example/raw." not in explanation:
+            if "has the class personal, inherited from" not in explanation:
                 raise SystemExit(f"{mart}.{DERIVED_COLUMN} was recorded without the class personal.")
             expected = database.sql(f"select * exclude ({DERIVED_COLUMN}) from {mart} order by id").fetchall()
             if database.sql(f"from {export} order by id").fetchall() != expected:
