@@ -36,7 +36,7 @@ class FakeDbtAdapter:
 
         adapter = SimpleNamespace(
             type=lambda: self.kind,
-            config=None,
+            config=SimpleNamespace(credentials=SimpleNamespace(type=None, unique_field=""), target_name=""),
             connections=SimpleNamespace(
                 add_select_query=log_and_run_query, get_thread_connection=get_connection
             ),

@@ -81,7 +81,7 @@ class Warehouse:
         )
         adapter = SimpleNamespace(
             type=lambda: kind,
-            config=SimpleNamespace(credentials=SimpleNamespace(type=None)),
+            config=SimpleNamespace(credentials=SimpleNamespace(type=None, unique_field=""), target_name=""),
             connections=connections,
             execute=self.execute,
             quote=str,
@@ -114,8 +114,10 @@ class Warehouse:
             [],
             str(self.folder / "results"),
         )
+        plan.models["model.a.a"] = build_permitted_output("north/a", [], [])
         held = PermitEnforcer(plan)
-        held._withheld["model.a.a"].columns.update(withheld_above.split())
+        held.check_selection(SimpleNamespace(nodes={}), {})
+        held._states["model.a.a"].withheld.columns.update(withheld_above.split())
         self.held, self.model = held, DbtModel(adapter, node, context)
         held.on_before_build(self.model)
         self.narrowed = node.compiled_code
