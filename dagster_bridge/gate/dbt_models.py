@@ -23,7 +23,11 @@ import dagster as dg
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, cache_output_asset_keys
+from comity.dagster_bridge.introspection.internals import (
+    StepExecutionContext,
+    cache_output_asset_keys,
+    is_step_process,
+)
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import (
     CodedReason,
@@ -39,6 +43,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName
+from comity.node.os_utils.garbage_collection import tune_gc_for_dbt
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.lifecycle.errors import StepRefused, translate_node_error
@@ -169,6 +174,8 @@ def find_dbt_models(
     if not ids:
         return None
     cache_output_asset_keys(context)
+    if is_step_process():
+        tune_gc_for_dbt()
 
     def is_hashing_disabled(key: dg.AssetKey) -> bool:
         table = tables.get_table(context, key)

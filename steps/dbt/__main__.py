@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
 
-from comity.node.os_utils.garbage_collection import pause_gc
+from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.governed_models import PermitEnforcer
@@ -25,19 +23,13 @@ from comity.steps.dbt.internals import (
 )
 from comity.steps.dbt.plan import DbtPlan, read_plan
 
-GC_THRESHOLD: Final = 20_000
-"""The number of new objects that triggers garbage collection. dbt creates thousands for each model. With Python's
-default, they outlive several collections, which makes the collector scan the whole manifest repeatedly.
-"""
-
 
 def _import_dbt() -> None:
     """Import dbt, and exempt its modules from garbage collection, because they live as long as the process."""
     # An unsupported dbt is reported later, and is allowed in audit mode.
     with pause_gc(), suppress(ConfigError):
         require_supported_dbt()
-        gc.freeze()
-    gc.set_threshold(GC_THRESHOLD)
+        tune_gc_for_dbt()
 
 
 def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:

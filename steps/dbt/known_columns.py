@@ -23,6 +23,9 @@ class KnownColumns:
     def update(self, table: str, names: Collection[str]) -> None:
         self._columns[_remove_quotes(table)] = list(names)
 
+    def find(self, table: str) -> list[str] | None:
+        return self._columns.get(_remove_quotes(table))
+
     def trace_query(self, engine: Engine, sql: str) -> SqlSources:
         """Trace a query's column lineage, and describe the unknown tables that it reads in a single statement."""
         missing: dict[str, str] = {}

@@ -78,7 +78,11 @@ def withhold_derived_columns(
     if not model.has_header:
         model.run_pre_hooks()
         return propagate_withheld_classes(
-            trace_query_sources(model.engine, model.subquery[1:-2]),
+            trace_query_sources(
+                model.engine,
+                model.subquery[1:-2],
+                lambda table: None if model.has_pre_hooks else known.find(table),
+            ),
             permitted,
             model.engine,
             _format_class_remedy,
