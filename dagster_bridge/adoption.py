@@ -23,6 +23,7 @@ from comity.dagster_bridge.introspection.asset_facts import (
     get_subject_column,
     list_view_parents,
 )
+from comity.dagster_bridge.introspection.column_facts import may_retain_older_rows
 from comity.dagster_bridge.projects.selection import ProjectError
 from comity.dagster_bridge.stored_data.project import (
     PARTNER_REASON,
@@ -251,6 +252,8 @@ class _Adoption:
                     if selected.asset.node.is_external
                     else "Materialize the asset again."
                 )
+                if may_retain_older_rows(selected.asset.node.metadata):
+                    fix += " An incremental dbt model needs --full-refresh."
                 violation = self._find_violation(selected, output)
                 # If no rows could prove the permit, correcting the violation wouldn't help.
                 problem = violation if violation and exc.cause.code != NOT_ENFORCEABLE else exc.problem

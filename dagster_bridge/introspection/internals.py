@@ -622,7 +622,7 @@ def _find_step_of_thread() -> StepExecutionContext | None:
     stacks = sys._current_frames().values()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     frames = (frame for stack in stacks for frame, _ in traceback.walk_stack(stack))
     steps = {
-        frame.f_locals.get("step_context") for frame in frames if frame.f_globals is vars(execute_step)
+        frame.f_locals.get("step_context") for frame in frames if frame.f_globals is execute_step.__dict__
     } - {None}
     return steps.pop() if len(steps) == 1 else None
 

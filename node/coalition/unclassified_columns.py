@@ -167,6 +167,9 @@ def find_dbt_classification_gaps(
             )
             yield {"asset": asset, "columns": [], "message": message}
         decided = keys | {compute_policy_column_key(column.name) for column in entry_classes}
+        if index is None and table.id.startswith("source."):
+            # The policy's global classes apply to the models that read a source.
+            decided |= {compute_policy_column_key(column.name) for column in policy.column_classes}
         names = [
             name for name in table.columns if name not in traced.classes and not _matches_keys(name, decided)
         ]

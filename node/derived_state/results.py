@@ -226,7 +226,7 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
     records, lists_seen = list_records_across_coalitions(core, version), set[str]()
     extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
     for coalition_core, counterpart in records:
-        if reason := explain_outdated_permit(coalition_core, counterpart) or _explain_changed_filter_list(
+        if reason := explain_outdated_permit(coalition_core, counterpart) or explain_changed_filter_list(
             coalition_core, counterpart, lists_seen, extract_lists
         ):
             return reason
@@ -318,7 +318,7 @@ def explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
     return ""
 
 
-def _explain_changed_filter_list(
+def explain_changed_filter_list(
     core: CoalitionCore, version: VersionRecord, input_lists: set[str], extract_lists: set[str]
 ) -> str:
     """Describe a filter list that has changed since it was applied to a version or to that version's upstream data.

@@ -52,6 +52,10 @@ def find_column_references(sql: str, dialect: str) -> set[str]:
     return set() if tree is None else {part.name.casefold() for part in tree.walk() if part.key == "column"}
 
 
+def _is_with_clause(part: Any) -> bool:
+    return bool(part.key == "with")
+
+
 def find_names_read_with_table(
     sql: str, dialect: str, table: str, *, follows_stars: bool = True
 ) -> set[str] | None:
@@ -66,7 +70,7 @@ def find_names_read_with_table(
     sources, pending = {table}, [part for part in tree.find_all(exp.Table) if part.name == table]
     for reference in pending:
         select, own = reference.parent_select or tree, ("", reference.alias_or_name.casefold())
-        parts = list(select.walk(prune=lambda part: part.key == "with"))
+        parts = list(select.walk(prune=_is_with_clause))
         columns = (part for part in parts if part.key == "column" and not part.is_star)
         # A qualifier that isn't a table is a struct column.
         others = {

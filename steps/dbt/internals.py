@@ -158,8 +158,12 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
     """
     require_supported_dbt()
     task = import_module("dbt.task.run_operation").RunOperationTask
-    _patch_method(task, "run", lambda _, call: function(_get_adapter(call["self"]), call["self"].manifest))
-    task.interpret_results = lambda *_: True
+
+    def run(self: Any) -> bool:
+        function(_get_adapter(self), self.manifest)
+        return True
+
+    task.run, task.interpret_results = run, bool
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 

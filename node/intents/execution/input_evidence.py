@@ -25,6 +25,7 @@ from comity.node.derived_state.record_gaps import (
     list_view_sources,
     remember_lost_writes,
 )
+from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
@@ -78,7 +79,8 @@ def _check_outdated_exports(
 ) -> list[str]:
     """Refuse an upload step, and return warnings for any other step, if an export predates one of its row filters.
 
-    Exports with newly withheld or masked columns are refused earlier, for every reader.
+    Exports with newly withheld or masked columns are refused earlier, for every reader. A newer version of a filter
+    list only causes a warning, because the policy sets the deadline for a withdrawal.
     """
     exports, warnings = {asset for asset in inputs if is_export(core, asset)}, dict[str, str]()
     if not exports:
@@ -86,7 +88,7 @@ def _check_outdated_exports(
     is_upload = any(
         all(group.listed and not group.columns for group in permit.intent.body.classes) for permit in permits
     )
-    active = core.coalitions.list_active_cores()
+    active, older_lists = core.coalitions.list_active_cores(), dict[str, str]()
     for coalition, version, _ in _iter_inputs(permits):
         asset = version.body.asset
         if asset not in exports or asset in warnings:
@@ -99,7 +101,15 @@ def _check_outdated_exports(
                 if is_upload:
                     raise RequestRefusedError("input_without_lineage", message, 409, advice)
                 warnings[asset] = f"{message} {advice}"
-    return list(warnings.values())
+            elif asset not in older_lists and (
+                change := explain_changed_filter_list(recorded_in, record, set(), set())
+            ):
+                label = format_version_label(core, version)
+                older_lists[asset] = (
+                    f"The export {label} may contain people who have since opted out: {change}. Materialize it again,"
+                    " and make it depend on the list."
+                )
+    return list((older_lists | warnings).values())
 
 
 def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWrites, realm: str) -> None:

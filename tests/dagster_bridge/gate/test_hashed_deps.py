@@ -121,6 +121,12 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
         assert project.run("export", "upload").success
         assert project.inspect_statuses("export") == {"export": "matches"}
 
+        project.assets["optouts"].value = pd.DataFrame({"id": [1, 2]})
+        assert project.run("optouts").success
+        with dg.DagsterInstance.get() as instance:
+            logs = instance.all_logs(project.run("upload").run_id)
+        assert any("list optouts has changed" in log.message for log in logs) == ("optouts" in setting)
+
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_run_config_for_another_resource_does_not_disable_the_check(tmp_path):
