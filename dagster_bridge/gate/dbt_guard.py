@@ -36,6 +36,7 @@ def build_dbt_guard(
     definitions: dg.Definitions | None,
     governed: GovernedAssets,
     get_client: Callable[[], NodeClient],
+    preview: str,
 ) -> DbtGuard | None:
     """Return the guard for a command that may build models, or `None` if it can't build a protected one.
 
@@ -47,7 +48,7 @@ def build_dbt_guard(
         names[asset.id].append(asset.name)
     try:
         relations = fetch_relations(
-            get_client(), RelationsRequest(sorted({*outputs, *(each.name for each in assets)}))
+            get_client(), RelationsRequest(sorted({*outputs, *(each.name for each in assets)}), realm=preview)
         )
     except (NodeError, ConfigError) as exc:
         context.log.warning(

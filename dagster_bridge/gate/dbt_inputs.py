@@ -6,6 +6,7 @@ has replaced a table since, or that the step reads the table of another dbt targ
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -181,7 +182,9 @@ class _InputInspection:
         self, recorded: InputRelation, status: InspectionStatus, reason: str, table: LiveTable | None = None
     ) -> ReadRefused:
         """Have the node display a failed inspection, and return the step's error."""
+        alternative = ""
         if table is not None and recorded.is_elsewhere(table.relation):
+            alternative = f" {_explain_manifest_fix(recorded)}"
             reason += f" {describe_other_relation(recorded, table.relation)}"
         result = InspectionResult(recorded.asset, status, recorded.partition, recorded.actuation, reason)
         # A worker's token may not cover its inputs.
@@ -191,13 +194,12 @@ class _InputInspection:
             f"dbt may have run without Comity. Materialize {recorded.asset} into that table, with --full-refresh"
             " if it is incremental."
         )
-        return self._build_error("content_changed", recorded, f"{reason} {fix}")
+        return self._build_error("content_changed", recorded, f"{reason} {fix}{alternative}")
 
     def _build_mismatch(self, table: LiveTable, recorded: InputRelation, problem: str) -> ReadRefused:
         text = (
             f"{describe_other_relation(recorded, table.relation)} The second table {problem} Materialize"
-            f" {recorded.asset} into it. If this step reads the first table, set that target on the DbtCliResource, and"
-            " create Dagster's manifest with it."
+            f" {recorded.asset} into it. {_explain_manifest_fix(recorded)}"
         )
         return self._build_error(RELATION_MISMATCH, recorded, text)
 
@@ -211,3 +213,11 @@ class _InputInspection:
         if text not in self.warnings:
             self.warnings.add(text)
             self.log.warning("Comity: %s", text)
+
+
+def _explain_manifest_fix(recorded: InputRelation) -> str:
+    target = shlex.quote(recorded.relation.target if recorded.relation else "TARGET")
+    return (
+        "If this step reads the latest version's table instead, create Dagster's manifest with `dbt parse --target"
+        f" {target}`, and set that target on the DbtCliResource."
+    )

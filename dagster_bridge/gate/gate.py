@@ -297,7 +297,14 @@ class Gate:
         if BUILD_COMMANDS.isdisjoint(command[1:]):
             return command
         governed = read_governed_assets(self.options.home) or fetch_governed_assets(self.get_client())
-        guard = build_dbt_guard(context, command, self.options.definitions, governed, self.get_client)
+        guard = build_dbt_guard(
+            context,
+            command,
+            self.options.definitions,
+            governed,
+            self.get_client,
+            self.resolve_options(context).preview,
+        )
         cached = self._get_cached_decision(context)
         if guard is not None and cached.step is not None and cached.step.withholds_data:
             # This step has a permit for its assets, but dbt wouldn't apply it.

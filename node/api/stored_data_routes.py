@@ -88,7 +88,7 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
 
 @routes.post("/relations", RelationsResponse)
 async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Response:
-    """Look up where dbt models were built. Every worker sees which relations are protected, and by which rules."""
+    """Look up where dbt models were built. Every worker sees the names and protections of all relations."""
     await at.authorize_request(RefusalRequest("", "", [], ""))
     realm, permitted = body.realm or await at.service.call(get_default_environment, at.core), set[str]()
     if at.worker is not None and body.intent and body.inputs:
@@ -106,10 +106,13 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     if body.outputs is not None:
         _require_request_size(body.outputs)
         response = await at.service.call(index.describe_outputs, body.outputs)
-    targets = at.dependencies.config.production_targets if realm == PRODUCTION else ()
-    return build_json_response(
-        replace(response, production_targets=list(targets), inputs=list(filter(None, inputs)))
-    )
+    targets = at.dependencies.config.production_targets
+    if realm == PRODUCTION:
+        response.production_targets.extend(targets)
+    elif body.realm and body.outputs is not None:
+        production = RelationIndex(at.core, PRODUCTION)
+        response.production_relations.extend(await at.service.call(production.list_relations, targets))
+    return build_json_response(replace(response, inputs=list(filter(None, inputs))))
 
 
 @routes.post("/adoption-plans", list[AdoptionPlan])

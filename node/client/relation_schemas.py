@@ -87,6 +87,8 @@ class RelationsResponse:
     """The only dbt targets that the step may build with. Empty if it may use any."""
     writes: list[RelationWrite] = field(default_factory=list[RelationWrite])
     """The relations that are protected, or that keep their definition between builds."""
+    production_relations: list[Relation] = field(default_factory=list[Relation])
+    """For a preview, the relations that it must not overwrite."""
     with_exact_entry: list[str] = field(default_factory=list[str])
     """The outputs that have a policy entry without a wildcard."""
     with_record: list[str] = field(default_factory=list[str])

@@ -57,6 +57,8 @@ class Relation:
     identifier: str
     target: str = ""
     """The dbt target that resolves to this relation, if it is known. It isn't part of the relation's identity."""
+    file: str = ""
+    """The absolute URI of a DuckDB file. It isn't part of the identity either, because projects get moved."""
 
     @property
     def name(self) -> str:

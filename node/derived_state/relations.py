@@ -106,6 +106,11 @@ class RelationIndex:
                 response.with_record.append(name)
         return response
 
+    def list_relations(self, targets: Sequence[str]) -> list[Relation]:
+        """List the relations that were last built with one of `targets`, or all of them if that is empty."""
+        relations = (build.relation for builds in self._builds.values() for build in builds.values())
+        return [relation for relation in relations if not targets or relation.target in targets]
+
     def describe_input(self, name: PartitionName, *, with_permits: bool) -> InputRelation | None:
         """Describe where the latest version of an input was built, or return `None` if it has no record."""
         asset = resolve_asset_id(self._core, name.asset)

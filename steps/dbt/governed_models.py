@@ -111,7 +111,12 @@ class PermitEnforcer:
             for model in self._states.keys() & test.depends_on.nodes:
                 self._states[model].failure_tables.append(f"{test.schema}.{test.alias}")
         models = sorted(selected.keys() & self._states.keys())
-        if not (problem := self._rules.find_target_problem(selected[models[0]].target) if models else None):
+        problems = (
+            self._rules.find_target_problem(selected[model].target)
+            or self._rules.find_preview_problem(selected[model])
+            for model in models
+        )
+        if not (problem := next(filter(None, problems), None)):
             return ""
         for model in models:
             self._report_problem(model, problem)

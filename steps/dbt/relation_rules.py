@@ -60,7 +60,9 @@ def _iter_protections(permitted: PermittedOutput, names: list[str]) -> Iterator[
 
 
 def _list_lost_protections(build: RelationBuild, permitted: PermittedOutput | None) -> list[str]:
-    kept = set(_iter_protections(permitted, build.columns) if permitted else ())
+    # An export without an allowlist only blocks the build until somebody adds one, without the other rules.
+    is_undecided = permitted is not None and permitted.has_allowlist and not permitted.columns
+    kept = set(_iter_protections(permitted, build.columns) if permitted and not is_undecided else ())
     withheld = {protection.column for protection in kept if protection.kind == "withheld"}
     return [
         protection.description
@@ -91,6 +93,7 @@ class RelationRules:
     def __init__(self, known: RelationsResponse, defined_assets: Collection[str] = ()) -> None:
         self._targets, self._defined = known.production_targets, set(defined_assets)
         self._with_exact_entry, self._with_record = set(known.with_exact_entry), set(known.with_record)
+        self._production = {(relation.key, relation.file) for relation in known.production_relations}
         self._by_name = defaultdict[str, list[RelationWrite]](list)
         self._by_model = defaultdict[str, list[RelationWrite]](list)
         for write in known.writes:
@@ -107,6 +110,16 @@ class RelationRules:
             " node.toml, and restart the node."
         )
         return CodedReason(RELATION_MISMATCH, message=message)
+
+    def find_preview_problem(self, relation: Relation) -> CodedReason | None:
+        if (relation.key, relation.file) not in self._production:
+            return None
+        message = (
+            f"This preview would overwrite {relation.describe()}, which has a production record. Use a dbt target with"
+            " its own schema or database. If this target isn't for production, list the ones that are under"
+            " production_targets in node.toml, and restart the node."
+        )
+        return CodedReason("preview_not_apart", message=message)
 
     def find_write(self, relation: Relation) -> RelationWrite | None:
         """Return the latest build into exactly this relation, if it is protected or has a stored definition."""

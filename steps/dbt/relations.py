@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from comity.node.client.stored_data_schemas import Relation
@@ -12,17 +13,20 @@ from comity.node.client.stored_data_schemas import Relation
 
 def identify_relation(adapter: Any, node: Any) -> Relation:
     """Return the relation of a dbt node, or of the stand-in that dbt defers to, under the current target."""
-    profile, location = adapter.config.credentials, ""
+    profile, location, file = adapter.config.credentials, "", ""
     if profile.type == "duckdb":
         # Drop the path's options, which may contain a token.
         location = profile.path.partition("?")[0]
+        file = "" if ":" in location else Path(location).absolute().as_uri()
     else:
         with suppress(NotImplementedError):
             location = ":".join(
                 str(part) for part in (profile.unique_field, getattr(profile, "port", None)) if part
             )
     target = adapter.config.target_name if hasattr(node, "unique_id") else ""
-    return Relation(f"{profile.type}://{location}", node.database or "", node.schema, node.alias, target)
+    return Relation(
+        f"{profile.type}://{location}", node.database or "", node.schema, node.alias, target, file
+    )
 
 
 def build_name_pattern(name: str) -> re.Pattern[str]:

@@ -160,13 +160,22 @@ def test_deferral_is_refused_unless_it_reads_the_recorded_table(shop):
     assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
 
 
-def test_excluded_target_builds_nothing(shop):
+def test_production_and_previews_keep_to_their_own_targets(shop, monkeypatch):
     settings = shop.project.node.home / "node.toml"
     settings.write_text('production_targets = ["prod"]\n' + settings.read_text())
     shop.set_policy()
     assert not shop.run("people", target="dev")
     assert shop.list_refusal_codes("people") == {"relation_mismatch"}
     assert shop.query("from information_schema.schemata where schema_name = 'dev'") == []
+
+    assert shop.run("people"), shop.log
+    shop.query("delete from raw")
+    shop.project.node.comity("preview", "start", "pr-1", "--class", "data-steward")
+    monkeypatch.setenv("COMITY_PREVIEW", "pr-1")
+    shop.project.options["preview_writes"] = "allow"
+    assert shop.run("people", target="dev"), shop.log
+    assert not shop.run("people")
+    assert shop.query("select count(*) from prod.people") == [(2,)]
 
 
 @pytest.mark.parametrize("has_catch_all", [True, False])

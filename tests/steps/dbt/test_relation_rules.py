@@ -46,6 +46,7 @@ KNOWN = RelationsResponse(writes=[RelationWrite("agency/feed", BUILD)])
         (export("id name", MASK), True),
         (export("id name email", MASK, FLAG), True),
         (replace(export("id name", MASK, FLAG), export=None), True),
+        (export("", MASK, FLAG), True),
         (None, True),
     ],
 )
