@@ -79,7 +79,6 @@ from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
 from comity.node.derived_state.record_gaps import remember_view
-from comity.node.derived_state.relations import remember_build
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.table_reads import find_undeclared_assets
 from comity.node.derived_state.unclassified_assets import check_new_version_classified
@@ -110,6 +109,7 @@ from comity.node.intents.execution.inspection_results import remember_failed_sta
 from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
+from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded

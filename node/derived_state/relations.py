@@ -1,4 +1,4 @@
-"""Remembers which relation (a table or view in a warehouse) each dbt model was built into.
+"""Looks up which relation (a table or view in a warehouse) each dbt model was built into.
 
 A record identifies an asset, but dbt writes a relation. One asset can be built into several relations, and one relation
 can be built under several asset names. This is local state, because partners shouldn't learn a warehouse's layout.
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import cached_property
 
 import msgspec
@@ -27,33 +26,11 @@ from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.record_gaps import has_record_gap
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
-from comity.node.derived_state.versions import Version, get_version_record, list_records_across_coalitions
+from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.state_rows import RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.serialization.name_escaping import AssetName
-
-
-def remember_build(core: CoalitionCore, version_id: bytes, build: RelationBuild) -> None:
-    """Save where a new version was built, and that it is now the content of that relation."""
-    version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
-    store, realm, body = core.coalitions.first.store, version.header.realm, version.body
-    with store.open_batch():
-        store.save(
-            VersionRelationRow(
-                realm, body.asset, body.partition, body.generation, msgspec.json.encode(build.relation)
-            )
-        )
-        for relation in (*build.other_relations, build.relation):
-            is_measured = relation is build.relation
-            stored = replace(
-                build, relation=relation, other_relations=[], definition=build.definition * is_measured
-            )
-            store.save(
-                RelationRow(
-                    realm, relation.key, body.asset, version_id, int(is_measured), msgspec.json.encode(stored)
-                )
-            )
 
 
 def find_version_relation(core: CoalitionCore, version: Version) -> Relation | None:

@@ -20,6 +20,7 @@ def keys(database: str, **settings: Any) -> set[str]:
             unique_id="model.a.b",
             resource_type="model",
             language="sql",
+            raw_code="",
             config=settings | {"materialized": "incremental"},
         ),
         {},
