@@ -47,6 +47,7 @@ from comity.node.client import (
 from comity.node.client.column_schemas import ColumnClassesRequest, ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
+from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import (
@@ -220,6 +221,9 @@ async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
         records = StoredDataClient(NodeClient.from_worker_access(access))
         found = await trio.to_thread.run_sync(records.list_latest_records, names)
         assert found == [LatestRecord(), LatestRecord("outside_of_token")]
+        request = RelationsRequest(inputs=names)
+        assert len((await served.house.call_api(lambda its: its.find_relations(request))).inputs) == 1
+        assert (await trio.to_thread.run_sync(records.find_relations, request)).inputs == []
         with pytest.raises(NotPermittedError):
             await trio.to_thread.run_sync(
                 records.plan_adoption, [AdoptionCandidate("plain/a")], ProjectGraph()
