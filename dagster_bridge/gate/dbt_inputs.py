@@ -24,7 +24,7 @@ from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
-from comity.steps.dbt.relation_rules import RELATION_MISMATCH, describe_other_relation
+from comity.steps.dbt.relation_rules import describe_other_relation
 from comity.steps.enforcement.existing_data import check_provable_obligations, is_restriction_checked
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
@@ -201,7 +201,7 @@ class _InputInspection:
             f"{describe_other_relation(recorded, table.relation)} The second table {problem} Materialize"
             f" {recorded.asset} into it. {_explain_manifest_fix(recorded)}"
         )
-        return self._build_error(RELATION_MISMATCH, recorded, text)
+        return self._build_error("relation_mismatch", recorded, text)
 
     def _build_error(self, code: str, recorded: InputRelation, text: str) -> ReadRefused:
         cause = CodedReason(code, {"asset": recorded.asset}, message=text)

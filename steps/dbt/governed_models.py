@@ -34,7 +34,7 @@ from comity.steps.dbt.lost_classes import (
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
-from comity.steps.dbt.relation_rules import RELATION_MISMATCH, RelationRules, describe_other_relation
+from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
 from comity.steps.dbt.restricting import (
     ModelWithholding,
     plan_model_restriction,
@@ -187,18 +187,18 @@ class PermitEnforcer:
         ):
             if is_deferred and parent in self._plan.models:
                 problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
-                raise build_unwritable_error(RELATION_MISMATCH, problem, "Run dbt without --defer.")
+                raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
             for recorded in (
                 each for each in self._plan.inputs.get(parent, ()) if each.is_elsewhere(relation)
             ):
                 problem = describe_other_relation(recorded, relation)
                 if is_deferred:
                     fix = "dbt would defer to the second table. Run dbt without --defer, or in a preview."
-                    raise build_unwritable_error(RELATION_MISMATCH, problem, fix)
+                    raise build_unwritable_error("relation_mismatch", problem, fix)
                 fix = f"Materialize {recorded.asset} with this target, or select it in the same run."
                 if not recorded.can_describe(relation):
                     reason = "This model reads the second table, which isn't known to be protected in the same way."
-                    raise build_unwritable_error(RELATION_MISMATCH, f"{problem} {reason}", fix)
+                    raise build_unwritable_error("relation_mismatch", f"{problem} {reason}", fix)
                 self._states[model.id].warnings.append(
                     f"{problem} {asset} reads the second table, but its record cites that version. {fix}"
                 )

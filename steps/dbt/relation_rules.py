@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
@@ -25,8 +24,6 @@ from comity.steps.enforcement.column_names import (
     resolve_count_obligations,
 )
 from comity.steps.enforcement.export_checks import looks_like_email
-
-RELATION_MISMATCH: Final = "relation_mismatch"
 
 
 def describe_build(
@@ -109,7 +106,7 @@ class RelationRules:
             " govern(defs, preview_writes='allow'). If this is a production target, add it to production_targets in"
             " node.toml, and restart the node."
         )
-        return CodedReason(RELATION_MISMATCH, message=message)
+        return CodedReason("relation_mismatch", message=message)
 
     def find_preview_problem(self, relation: Relation) -> CodedReason | None:
         if (relation.key, relation.file) not in self._production:
@@ -144,7 +141,7 @@ class RelationRules:
                     f" a policy entry with pattern = {pattern} above any wildcard entry that matches it, copy the rules"
                     f" of {write.asset} that should still apply, and publish the policy."
                 )
-                return CodedReason(RELATION_MISMATCH, message=message)
+                return CodedReason("relation_mismatch", message=message)
         return None
 
     def _iter_predecessors(
