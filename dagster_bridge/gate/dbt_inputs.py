@@ -18,7 +18,7 @@ from comity.dagster_bridge.gate.hashed_deps import list_uploaded_inputs
 from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
 from comity.dagster_bridge.introspection.dbt_tables import DbtTables, LiveTable, get_manifest_relation
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.node.client import CodedReason, NodeError
+from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
@@ -160,9 +160,13 @@ class _InputInspection:
     def _check_rows(self, table: LiveTable, recorded: InputRelation) -> list[str]:
         """Check a table against the permits of an input's record, and describe whatever its rows can't prove."""
         unchecked = [] if recorded.permits else ["its permit, which the node no longer stores"]
+
+        def check(permitted: PermittedOutput) -> None:
+            unchecked.extend(table.check(permitted).unchecked)
+
         for permitted in map(self.step.exports.apply_local_settings, recorded.permits):
             try:
-                unchecked += check_provable_obligations(table.check, permitted)
+                unchecked += check_provable_obligations(check, permitted)
             except UnwritableError as exc:
                 if exc.cause.code != NOT_ENFORCEABLE:
                     raise self._report(recorded, "violates", exc.problem, table) from None

@@ -49,7 +49,7 @@ def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:
 def iter_inspection_lines(explanation: WhyResponse) -> Iterator[str]:
     """Yield a dbt model's relation, the latest inspection result unless a warning has it, and the worst partition."""
     if relation := explanation.get("relation"):
-        yield f"The latest version is stored in {quote_if_needed(relation)}."
+        yield f"The latest version was recorded for {quote_if_needed(relation)}."
     result, overall, now = (
         explanation.get("inspection"),
         explanation.get("asset_inspection"),
