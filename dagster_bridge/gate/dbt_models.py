@@ -61,6 +61,7 @@ class DbtModels:
 
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
         self.ids = ids
+        self._earlier_inputs: dict[tuple[str, str], int] = {}
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = ModelResultsFile(self._folder / "results.jsonl")
@@ -143,6 +144,15 @@ class DbtModels:
     def get_build_result(self, name: str) -> ModelResult | None:
         """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
         return self._results.read_latest().get(self.ids[name])
+
+    def cite_read_versions(self, step: StepLifecycle, build_result: ModelResult) -> None:
+        """Replace the step's permit if a model has read other versions of its inputs than the permit lists."""
+        earlier = {(spec.asset, spec.partition): spec.generation for spec in build_result.earlier_inputs}
+        if earlier != self._earlier_inputs:
+            inputs = (recorded for partitions in self._plan.inputs.values() for recorded in partitions)
+            latest = {(recorded.asset, recorded.partition): recorded.generation for recorded in inputs}
+            step.cite_input_versions({slot: latest[slot] for slot in self._earlier_inputs} | earlier)
+            self._earlier_inputs = earlier
 
     def warn_about_stored_failures(self, step: StepLifecycle, name: str) -> None:
         """Warn if the tests of a model that was just recorded can copy its classified columns to other tables."""

@@ -428,11 +428,12 @@ def _prepare_directly_written_output(
     name = get_step_asset_id(context, key)
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
-    if build_result is not None:
+    if step.dbt is not None and build_result is not None:
         from comity.dagster_bridge.gate.dbt_models import log_model_warnings
 
         log_model_warnings(context.log, name, build_result)
         report_model_columns(step, name)
+        step.dbt.cite_read_versions(step, build_result)
         stored_output = DbtModelOutput(step, list_asset_partitions(context, key), build_result)
     elif step.dbt is not None:
         # Another program, such as dbt Cloud, built the model, so its permit was not enforced.

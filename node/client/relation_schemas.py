@@ -40,6 +40,8 @@ class EarlierBuild:
     """The content digest in that version's record. Empty if the record has none."""
     is_equivalent: bool
     """Whether that version is valid, has all protections of the latest version, and has no additional classes."""
+    generation: int = 0
+    """That version's number. 0 if it belongs to another partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,20 @@ class InputRelation:
     """The version's permit in each coalition."""
     previous_digest: str = ""
     """The content digest of the version before it, which a blue/green swap moves into the relation."""
+    generation: int = 0
+
+    def find_generation(self, relation: Relation) -> int:
+        """Return the version that a reader of `relation` can cite, or 0 if there is none."""
+        if not self.is_elsewhere(relation):
+            return self.generation
+        earlier = self.find_earlier_build(relation)
+        return earlier.generation if earlier and earlier.is_equivalent else 0
+
+    def can_cite(self, generation: int) -> bool:
+        return generation in (
+            self.generation,
+            *(build.generation for build in self.earlier if build.is_equivalent),
+        )
 
     def find_earlier_build(self, relation: Relation) -> EarlierBuild | None:
         return next((build for build in self.earlier if build.relation.key == relation.key), None)

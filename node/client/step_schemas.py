@@ -150,6 +150,8 @@ class InputSpec:
     asset: str
     partition: str = ""
     sidecar: str = ""
+    generation: int = 0
+    """The version that a dbt step found in the table of its target. 0 means the latest version."""
 
 
 @dataclass(frozen=True, slots=True)

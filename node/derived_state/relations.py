@@ -104,6 +104,7 @@ class RelationIndex:
                 current is not None
                 and _has_protections_of(build, current)
                 and _is_equivalent(version, latest),
+                _find_partition_generation(version, latest),
             )
             for row, build in builds.items()
             if build is not current and (version := self._find_version(row.version))
@@ -119,6 +120,7 @@ class RelationIndex:
             restrictions=latest.restrictions,
             previous_digest=_get_digest(previous) if previous else "",
             earlier=earlier,
+            generation=latest.body.generation,
             permits=list(_iter_permits(latest)) if with_permits else [],
         )
 
@@ -130,6 +132,13 @@ class RelationIndex:
                 ReplacedVersion(list(list_records_across_coalitions(core, version))) if version else None
             )
         return self._versions[version_id]
+
+
+def _find_partition_generation(built: ReplacedVersion, latest: ReplacedVersion) -> int:
+    """Return the version of `latest`'s partition that was written along with `built`, or 0 if there was none."""
+    if built.body.partition == latest.body.partition:
+        return built.body.generation
+    return latest.body.generation if built.body.intent == latest.body.intent else 0
 
 
 def _get_digest(version: ReplacedVersion) -> str:

@@ -25,6 +25,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
+from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.lost_classes import (
     LOST_ROWS_CAUSE,
@@ -34,7 +35,7 @@ from comity.steps.dbt.lost_classes import (
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
-from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
+from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.restricting import (
     ModelWithholding,
     plan_model_restriction,
@@ -91,7 +92,7 @@ class PermitEnforcer:
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
-        self._manifest: Any = None
+        self._inputs = InputVersions(plan, None)
 
     def check_parsed_project(
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
@@ -104,7 +105,7 @@ class PermitEnforcer:
 
     def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
         """Return a message if the selected models must not be built with this target, or else an empty string."""
-        self._manifest = manifest
+        self._inputs = InputVersions(self._plan, manifest)
         for test in (
             node for node in manifest.nodes.values() if getattr(node, "should_store_failures", False)
         ):
@@ -182,28 +183,10 @@ class PermitEnforcer:
         asset = AssetName.from_id(permitted.asset).path
         if cause := self._rules.find_lost_protection(asset, model.id, model.relation, permitted):
             raise UnwritableError(cause)
-        for parent, relation, is_deferred in (
-            () if self._plan.is_preview else model.iter_read_relations(self._manifest)
-        ):
-            if is_deferred and parent in self._plan.models:
-                problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
-                raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
-            for recorded in (
-                each for each in self._plan.inputs.get(parent, ()) if each.is_elsewhere(relation)
-            ):
-                problem = describe_other_relation(recorded, relation)
-                if is_deferred:
-                    fix = "dbt would defer to the second table. Run dbt without --defer, or in a preview."
-                    raise build_unwritable_error("relation_mismatch", problem, fix)
-                fix = f"Materialize {recorded.asset} with this target, or select it in the same run."
-                if not recorded.can_describe(relation):
-                    reason = "This model reads the second table, which isn't known to be protected in the same way."
-                    raise build_unwritable_error("relation_mismatch", f"{problem} {reason}", fix)
-                self._states[model.id].warnings.append(
-                    f"{problem} {asset} reads the second table, but its record cites that version. {fix}"
-                )
-                # That table was filtered with older lists, if at all.
-                self._keeps_older_rows[parent] = True
+        for parent, warning in self._inputs.check_parents(model).items():
+            self._states[model.id].warnings.append(warning)
+            # That table was filtered with older lists, if at all.
+            self._keeps_older_rows[parent] = True
 
     def _check_settings(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Run the checks that need neither the model's query nor its rows."""
@@ -338,6 +321,7 @@ class PermitEnforcer:
                 ],
                 returned=state.returned,
                 failure_tables=state.failure_tables,
+                earlier_inputs=self._inputs.list_earlier_versions(),
             )
         )
 

@@ -20,6 +20,7 @@ from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt.table_changes import drop_stored_failures
 
 SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
 """The oldest and newest supported versions of dbt-core."""
@@ -322,7 +323,7 @@ def _run_test(enforcer: ModelEnforcer, original: Callable[[], Any], arguments: M
             if not (reason := enforcer.explain_error(test, exc)):
                 raise
     adapter.connections.rollback_if_open()
-    if not test.is_unit_test and (outcome := test.drop_stored_failures()):
+    if not test.is_unit_test and (outcome := drop_stored_failures(test)):
         reason += f". An earlier run stored this test's failures in {test.name}. {outcome}"
     return _build_skipped_test_result(arguments["test"], reason)
 

@@ -1,4 +1,4 @@
-"""Wraps a dbt node and its adapter, to read the model's settings, replace its SQL, and back up or drop its table.
+"""Wraps a dbt node and its adapter, to read the model's settings and to replace its SQL.
 
 This module uses dbt's private APIs, which `steps/dbt/internals.py` checks before dbt starts.
 """
@@ -6,7 +6,7 @@ This module uses dbt's private APIs, which `steps/dbt/internals.py` checks befor
 from __future__ import annotations
 
 import functools
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from importlib import import_module
@@ -19,7 +19,6 @@ from comity.node.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
 from comity.node.sql_tracing.dbt_forecast import has_generated_sql
 from comity.node.sql_tracing.dbt_support import (
     COLUMN_SETTINGS,
-    POSTGRESQL_NAME_BYTES_MAX,
     STANDARD_MATERIALIZATIONS,
     STORED_QUERY_MATERIALIZATIONS,
     ModelSettings,
@@ -28,20 +27,13 @@ from comity.node.sql_tracing.dbt_support import (
 from comity.node.sql_tracing.selected_columns import find_names_read_with_table
 from comity.steps.dbt.adapters import BigQueryEngine, ClickHouseEngine, RemoteEngine, create_dbt_engine
 from comity.steps.dbt.plain_sql import PlainSql
-from comity.steps.dbt.relations import build_name_pattern, identify_relation, iter_read_relations
+from comity.steps.dbt.relations import build_name_pattern, identify_relation
 from comity.steps.engines.engine_base import ASCII_LOWERCASE_TABLE, HAS_ROW_SECURITY, Engine
 from comity.steps.storage.dataset_names import build_table_dataset_name
-
-_WITHHELD_SUFFIX: Final = "__comity_withheld"
 
 _HUDI_COLUMNS: Final = frozenset(
     f"_hoodie_{name}" for name in ("commit_time", "commit_seqno", "record_key", "partition_path", "file_name")
 )
-_GRANTEES_SQL: Final = """
-select distinct case grantee when 0 then 'public' else grantee::regrole::text end
-from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
-"""
-"""A PostgreSQL query for the roles that can access a new table because of default privileges."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +49,8 @@ class DbtModel:
     """A dbt model, seed, or snapshot, together with the database connection through which dbt builds it."""
 
     def __init__(self, adapter: Any, node: Any, context: dict[str, Any]) -> None:
-        self._adapter = adapter
-        self._node = node
+        self.adapter = adapter
+        self.node = node
         self._context = context
         self.id: str = node.unique_id
         self.has_run_pre_hooks, self._are_hooks_postponed = False, False
@@ -69,7 +61,7 @@ class DbtModel:
             getattr(self.get_relation(), "mvs_pointing_to_it", None)
         )
         return ModelSettings(
-            self.dialect, self.kind, self._node.config, is_view_target=is_target, raw_code=self._node.raw_code
+            self.dialect, self.kind, self.node.config, is_view_target=is_target, raw_code=self.node.raw_code
         )
 
     @functools.cached_property
@@ -82,7 +74,7 @@ class DbtModel:
             self.is_local and not self.will_add_to_existing_table()
         )
         # The compiled SQL of a first build doesn't show what later builds will read.
-        will_read_itself = not is_refreshed and has_this_reference(self._node.raw_code)
+        will_read_itself = not is_refreshed and has_this_reference(self.node.raw_code)
         return replace(
             self.settings, is_refreshed=is_refreshed, reads_itself=self.reads_itself or will_read_itself
         )
@@ -90,14 +82,14 @@ class DbtModel:
     @property
     def may_hide_renamed_columns(self) -> bool:
         """Whether only the compiled SQL can show that the model renames a column that has a class by its name."""
-        is_generated = has_generated_sql(self._node.raw_code) or bool(getattr(self._node, "extra_ctes", ()))
+        is_generated = has_generated_sql(self.node.raw_code) or bool(getattr(self.node, "extra_ctes", ()))
         return is_generated or has_classified_source(self._context["graph"], self.id)
 
     @property
     def kind(self) -> str:
         """The kind of node: `seed`, `python`, `snapshot`, or `sql` for any other model."""
-        kind = str(self._node.resource_type)
-        return kind if kind in ("seed", "snapshot") else str(self._node.language)
+        kind = str(self.node.resource_type)
+        return kind if kind in ("seed", "snapshot") else str(self.node.language)
 
     @property
     def materialized(self) -> str:
@@ -106,7 +98,7 @@ class DbtModel:
     @property
     def dialect(self) -> str:
         """The type of the dbt adapter, such as `duckdb`."""
-        return str(self._adapter.type())
+        return str(self.adapter.type())
 
     @property
     def is_local(self) -> bool:
@@ -124,15 +116,15 @@ class DbtModel:
 
     @functools.cached_property
     def engine(self) -> Engine:
-        engine = create_dbt_engine(self._adapter)
+        engine = create_dbt_engine(self.adapter)
         if isinstance(engine, BigQueryEngine) and (column := self._get_bigquery_partition_column()):
-            kind = self._adapter.parse_partition_by(
-                self._node.config.get("partition_by")
+            kind = self.adapter.parse_partition_by(
+                self.node.config.get("partition_by")
             ).data_type_for_partition()
             latest = f"select cast(max({column}) as {kind}) from {self.name} where {column} is not null"
             engine.max_partition = kind, latest
-        if isinstance(engine, ClickHouseEngine) and (settings := self._node.config.get("query_settings")):
-            engine.query_settings = self._adapter.get_model_query_settings(
+        if isinstance(engine, ClickHouseEngine) and (settings := self.node.config.get("query_settings")):
+            engine.query_settings = self.adapter.get_model_query_settings(
                 {"config": {"query_settings": settings}}
             )
         return engine
@@ -142,8 +134,8 @@ class DbtModel:
         return PlainSql(self.engine, self.dialect)
 
     def _get_bigquery_partition_column(self) -> str:
-        partitioning = self.dialect == "bigquery" and self._adapter.parse_partition_by(
-            self._node.config.get("partition_by")
+        partitioning = self.dialect == "bigquery" and self.adapter.parse_partition_by(
+            self.node.config.get("partition_by")
         )
         if not partitioning or self.materialized == "view":
             return ""
@@ -156,7 +148,7 @@ class DbtModel:
     @property
     def stored_rows(self) -> str:
         """A SQL table expression for all rows of the model's table, even if BigQuery requires a partition filter."""
-        column = self._node.config.get("require_partition_filter") and self._get_bigquery_partition_column()
+        column = self.node.config.get("require_partition_filter") and self._get_bigquery_partition_column()
         return (
             f"(select * from {self.name} where {column} is null or {column} is not null)"
             if column
@@ -170,7 +162,7 @@ class DbtModel:
     def prepare_temporary_tables(self) -> None:
         """Make sure that a Snowflake session has a schema for temporary tables. The profile's may not exist."""
         if self.dialect == "snowflake" and not self.engine.run("select current_schema()")[0][0]:
-            self.engine.run(f"use schema {self._relation_name.without_identifier()}")
+            self.engine.run(f"use schema {self.relation_name.without_identifier()}")
 
     @contextmanager
     def read_committed_state(self) -> Generator[None]:
@@ -181,28 +173,28 @@ class DbtModel:
         self.engine.drop_temporaries()
         self._forget_column_types()
         if isinstance(self.engine, BigQueryEngine):
-            self.engine.cache_table_columns(self.stored_rows, self._relation_name)
-        self._adapter.connections.rollback_if_open()
+            self.engine.cache_table_columns(self.stored_rows, self.relation_name)
+        self.adapter.connections.rollback_if_open()
         with self.engine.open_transaction(writes=False):
             yield
 
     @property
     def has_contract(self) -> bool:
         """Whether the model has a contract, so that dbt enforces its column names and types."""
-        return bool(self._node.contract.enforced)
+        return bool(self.node.contract.enforced)
 
     def list_constraints(self) -> list[Constraint]:
         """Return the constraints that the database will enforce when dbt builds the model."""
-        is_table = self._node.config.materialized in ("table", "incremental")
+        is_table = self.node.config.materialized in ("table", "incremental")
         if not (self.has_contract and is_table):
             return []
-        declared = [(rule, rule.columns) for rule in self._node.constraints]
-        for column in self._node.columns.values():
+        declared = [(rule, rule.columns) for rule in self.node.constraints]
+        for column in self.node.columns.values():
             name = self.engine.quote_identifier(column.name) if column.quote else column.name
             declared += [(rule, name) for rule in column.constraints]
         constraints: list[Constraint] = []
         for rule, columns in declared:
-            if not self.is_local and self._adapter.CONSTRAINT_SUPPORT.get(rule.type) != "enforced":
+            if not self.is_local and self.adapter.CONSTRAINT_SUPPORT.get(rule.type) != "enforced":
                 continue
             names = self._extract_identifiers(rule.expression if rule.type.value == "check" else columns)
             constraints.append(Constraint(rule.type.value, names, rule.expression or ""))
@@ -211,22 +203,22 @@ class DbtModel:
     @property
     def alias(self) -> str:
         """The unquoted name of the model's table, without its schema."""
-        return str(self._node.alias)
+        return str(self.node.alias)
 
     @property
     def has_header(self) -> bool:
         """Whether dbt runs a `sql_header` before the query."""
         # The `set_sql_header` macro stores its text in the same setting.
-        return bool(self._node.config.get("sql_header"))
+        return bool(self.node.config.get("sql_header"))
 
     @property
     def sql(self) -> str:
         """The model's compiled SQL query."""
-        return str(self._node.compiled_code)
+        return str(self.node.compiled_code)
 
     @sql.setter
     def sql(self, sql: str) -> None:
-        self._node.compiled_code = sql
+        self.node.compiled_code = sql
         self._context["model"].update(compiled_code=sql, compiled_sql=sql)
         self._context["compiled_code"] = self._context["sql"] = sql
 
@@ -238,23 +230,20 @@ class DbtModel:
     @property
     def reads_itself(self) -> bool:
         """Whether the model's query references the model's own table."""
-        return bool(build_name_pattern(self.name).search(str(getattr(self._node, "compiled_code", ""))))
+        return bool(build_name_pattern(self.name).search(str(getattr(self.node, "compiled_code", ""))))
 
     @property
     def parents(self) -> list[str]:
         """The unique IDs of the dbt nodes that the model depends on. A seed depends only on macros."""
-        return list(getattr(self._node.depends_on, "nodes", ()))
+        return list(getattr(self.node.depends_on, "nodes", ()))
 
     @functools.cached_property
     def relation(self) -> Relation:
-        return identify_relation(self._adapter, self._node)
-
-    def iter_read_relations(self, manifest: Any) -> Iterator[tuple[str, Relation, bool]]:
-        return iter_read_relations(self._adapter, manifest, self._node)
+        return identify_relation(self.adapter, self.node)
 
     @property
     def is_unit_test(self) -> bool:
-        return str(self._node.resource_type) == "unit_test"
+        return str(self.node.resource_type) == "unit_test"
 
     @property
     def key_columns(self) -> set[str]:
@@ -267,7 +256,7 @@ class DbtModel:
     @property
     def is_incremental_or_snapshot(self) -> bool:
         """Whether the model is incremental or a snapshot, so that dbt adds to a table that it built earlier."""
-        return self._node.config.materialized in {"incremental", "snapshot"}
+        return self.node.config.materialized in {"incremental", "snapshot"}
 
     def will_add_to_existing_table(self) -> bool:
         """Check whether this dbt run will add rows to an existing table instead of rebuilding it."""
@@ -278,8 +267,8 @@ class DbtModel:
         if self.dialect == "snowflake":
             return self.engine.find_replace_blocker(self.catalog_name).startswith(HAS_ROW_SECURITY)
         return self.dialect == "databricks" and bool(
-            self._node.config.get("row_filter")
-            or any("column_mask" in column.extra for column in self._node.columns.values())
+            self.node.config.get("row_filter")
+            or any("column_mask" in column.extra for column in self.node.columns.values())
         )
 
     def will_keep_stored_query(self) -> bool:
@@ -302,11 +291,11 @@ class DbtModel:
 
         They contain only times, file names, and copies of key columns, which a permit never withholds.
         """
-        names = set(_HUDI_COLUMNS if self._node.config.get("file_format") == "hudi" else ())
+        names = set(_HUDI_COLUMNS if self.node.config.get("file_format") == "hudi" else ())
         if self.kind == "snapshot":
-            names |= self._extract_identifiers(self._node.config.snapshot_table_column_names)
+            names |= self._extract_identifiers(self.node.config.snapshot_table_column_names)
             # Athena and Spark also store a copy of each part of a composite key.
-            key: Any = self._node.config.unique_key
+            key: Any = self.node.config.unique_key
             if self.dialect in ("athena", "spark", "databricks") and not isinstance(key, str):
                 names |= {f"dbt_unique_key_{number + 1}" for number in range(len(key))}
         return names
@@ -318,9 +307,7 @@ class DbtModel:
                 self.engine.get_column_types(self.stored_rows)
             except Exception:
                 if not (
-                    columns := self._adapter.get_columns_in_relation(
-                        self.get_relation() or self._relation_name
-                    )
+                    columns := self.adapter.get_columns_in_relation(self.get_relation() or self.relation_name)
                 ):
                     raise
                 self.engine.column_cache[self.stored_rows] = {column.name: column.dtype for column in columns}
@@ -329,9 +316,9 @@ class DbtModel:
         """Return the columns in a seed's file, or the columns that the project declares for a Python model."""
         if self.kind == "seed":
             names: list[str] = list(self._context["load_agate_table"]().column_names)
-            quoted = self._node.config.get("quote_columns") is not False
+            quoted = self.node.config.get("quote_columns") is not False
             return names if quoted else [name.translate(ASCII_LOWERCASE_TABLE) for name in names]
-        return list(self._node.columns)
+        return list(self.node.columns)
 
     def get_required_columns(self, names: Iterable[str]) -> set[str]:
         """Return the case-folded columns among `names` that must exist in the model, even if they are withheld.
@@ -346,7 +333,7 @@ class DbtModel:
         if self.dialect == "databricks":
             required |= {
                 self.engine.fold_case(name)
-                for name, column in self._node.columns.items()
+                for name, column in self.node.columns.items()
                 if column.extra.keys() & {"databricks_tags", "column_mask"}
             }
         if self.will_add_to_existing_table():
@@ -392,11 +379,11 @@ class DbtModel:
 
     @property
     def has_pre_hooks(self) -> bool:
-        return bool(self._node.config.get("pre_hook"))
+        return bool(self.node.config.get("pre_hook"))
 
     @property
     def has_post_hooks(self) -> bool:
-        return bool(self._node.config.get("post_hook"))
+        return bool(self.node.config.get("post_hook"))
 
     @contextmanager
     def try_without_pre_hooks(self) -> Generator[bool]:
@@ -408,7 +395,7 @@ class DbtModel:
             except Exception:  # noqa: BLE001  # each driver has its own exceptions
                 is_valid = False
                 if self.dialect in ("postgres", "redshift"):
-                    self._adapter.connections.get_thread_connection().handle.rollback()
+                    self.adapter.connections.get_thread_connection().handle.rollback()
         try:
             yield is_valid
         finally:
@@ -430,22 +417,19 @@ class DbtModel:
             hooks[:] = [hook for hook in hooks if hook["transaction"] not in passes]
             self._forget_column_types()
 
-    def _execute_sql(self, sql: str) -> Any:
-        return self._adapter.connections.add_select_query(sql)[1]
-
     @property
     def name(self) -> str:
         """The quoted name of the table or view that the model builds."""
-        return str(self._relation_name)
+        return str(self.relation_name)
 
     @functools.cached_property
-    def _relation_name(self) -> Any:
-        return self._adapter.Relation.create_from(self._adapter.config, self._node)
+    def relation_name(self) -> Any:
+        return self.adapter.Relation.create_from(self.adapter.config, self.node)
 
     @property
     def catalog_name(self) -> tuple[str, ...]:
         """The database, schema, and name of the model's table, as the catalog spells them."""
-        relation = self._relation_name
+        relation = self.relation_name
         return tuple(
             getattr(relation, part)
             if getattr(relation.quote_policy, part)
@@ -456,7 +440,7 @@ class DbtModel:
     @property
     def dataset(self) -> DatasetLocation | None:
         """The dataset name that OpenLineage's dbt integration uses for the model's table or view."""
-        profile, node = self._adapter.config.credentials, self._node
+        profile, node = self.adapter.config.credentials, self.node
         if profile.type == "postgres":
             namespace = f"postgres://{profile.host}:{profile.port}"
         elif profile.type == "duckdb":
@@ -468,110 +452,12 @@ class DbtModel:
 
     def get_relation(self) -> Any:
         """Return dbt's relation for the model's table or view, or `None` if it doesn't exist in the database."""
-        return self._adapter.get_relation(self._node.database, self._node.schema, self._node.alias)
+        return self.adapter.get_relation(self.node.database, self.node.schema, self.node.alias)
 
     @property
     def row_id(self) -> str:
         """The name of the hidden column that identifies a row."""
         return "ctid" if self.dialect == "postgres" else "rowid"
-
-    def drop_relation(self, relation: Any = None) -> str:
-        """Drop the model's table or view, and return a sentence that reports the outcome."""
-        connections = self._adapter.connections
-        # dbt's cache can still have the type that the relation had before the build.
-        kind = "table" if self.is_incremental_or_snapshot or self.kind == "seed" else self.materialized
-        relation = relation or self.get_relation() or self._relation_name
-        relation = relation.incorporate(type=kind) if kind in ("table", "view") else relation
-        try:
-            if not connections.get_thread_connection().transaction_open:
-                connections.begin()
-            self._adapter.drop_relation(relation)
-            connections.commit()
-        except Exception as exc:  # noqa: BLE001  # some adapters drop tables through a cloud API
-            return f"Comity could not drop {self.name}, so it is still readable. Drop it now. The error was: {exc}"
-        outcome = f"The {'view' if 'view' in str(relation.type) else 'table'} was dropped."
-        if location := self.settings.find_external_location(self.alias):
-            return f"{outcome} Its external files may still contain the disallowed data. Delete {location}."
-        return outcome
-
-    def drop_stored_failures(self) -> str:
-        """Drop the table in which a test has stored failing rows, and report the outcome if there is such a table."""
-        # In a project that ignores custom schemas, the test's name may belong to an unrelated table.
-        if not (self._node.should_store_failures or self._node.schema.lower().endswith("dbt_test__audit")):
-            return ""
-        # dbt's cache omits a table that dbt dropped in a transaction that was then rolled back.
-        for relation in self._adapter.list_relations_without_caching(
-            self._relation_name.without_identifier()
-        ):
-            if relation.identifier.casefold() == self.alias.casefold():
-                return self.drop_relation(relation)
-        return ""
-
-    def drop_columns(self, names: Iterable[str]) -> bool:
-        """Try to drop columns from the model's table, and return whether that worked."""
-        try:
-            for name in map(self.engine.quote_identifier, names):
-                self._adapter.execute(f"alter table {self.name} drop column {name}", auto_begin=True)
-                self._adapter.connections.commit()
-        except get_dbt_error_class():
-            return False
-        return True
-
-    def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
-        """Back up the model's table, then delete rows and clear columns in the original.
-
-        Only the database role that owns the backup can read it. The original table keeps its indexes, grants, and
-        dependent views. Only DuckDB and PostgreSQL are supported.
-
-        Args:
-            columns_to_clear: The columns to set to null.
-            delete_sql: The statement that deletes rows, or an empty string.
-
-        Returns:
-            The name of the backup table.
-        """
-        relation, connections = self.get_relation(), self._adapter.connections
-        if not connections.get_thread_connection().transaction_open:
-            connections.begin()
-        number, copy_name = 1, _add_identifier_suffix(relation.identifier, _WITHHELD_SUFFIX)
-        while self._adapter.get_relation(relation.database, relation.schema, copy_name):
-            number += 1
-            copy_name = _add_identifier_suffix(relation.identifier, f"{_WITHHELD_SUFFIX}{number}")
-        copy = relation.incorporate(path={"identifier": copy_name})
-        postgres = self.dialect == "postgres"
-        if postgres:
-            # dbt leaves `begin` to the driver, which assumes that a connection's first transaction is its only one.
-            self._execute_sql("begin")
-            self._execute_sql(f"lock table {self.name} in exclusive mode")
-        self._execute_sql(f"create table {copy} as select * from {self.name}")
-        if postgres:
-            for (reader,) in self._execute_sql(
-                _GRANTEES_SQL.format(relation=self.engine.quote_literal(str(copy)))
-            ).fetchall():
-                self._execute_sql(f"revoke all on {copy} from {reader}")
-        self.engine.allow_deletes(self.name)
-        if delete_sql:
-            self._execute_sql(delete_sql)
-        if columns_to_clear := list(columns_to_clear):
-            self._allow_nulls(relation, columns_to_clear)
-            nulls = ", ".join(f"{self.engine.quote_identifier(name)} = null" for name in columns_to_clear)
-            self._execute_sql(f"update {self.name} set {nulls}")
-        connections.commit()
-        self._adapter.cache_added(copy)
-        return str(copy)
-
-    def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
-        table = self.engine.find_table((relation.database, relation.schema, relation.identifier))
-        not_null_columns = (
-            self.engine.get_not_null_columns(table).intersection(names) if table else set[str]()
-        )
-        if not_null_columns and self.dialect == "duckdb":
-            # DuckDB can't alter a table that has indexes.
-            self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
-        for name in not_null_columns:
-            self._execute_sql(
-                f"alter table {self.name} alter column {self.engine.quote_identifier(name)} drop not null"
-            )
 
     def build_dbt_error(self, message: str) -> Exception:
         """Build the exception that makes dbt report the model as failed with `message`."""
@@ -591,8 +477,3 @@ class DbtModel:
 def get_dbt_error_class() -> type[Exception]:
     error: type[Exception] = import_module("dbt_common.exceptions").DbtRuntimeError
     return error
-
-
-def _add_identifier_suffix(name: str, suffix: str) -> str:
-    """Append `suffix` to `name`, truncating `name` so that the result fits PostgreSQL's length limit."""
-    return name.encode()[: POSTGRESQL_NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from comity.node.client import CodedReason, PermittedOutput, SourceManifest
+from comity.node.client import CodedReason, InputSpec, PermittedOutput, SourceManifest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.relation_schemas import InputRelation, RelationsResponse
@@ -99,6 +99,7 @@ class ModelResult:
         returned: For an export, the columns of its query before the permit was applied.
         build: The relation and its protections, for the node to remember.
         failure_tables: The tables in which the model's tests store the rows that fail.
+        earlier_inputs: The step's inputs of which this dbt command reads another version than the latest.
     """
 
     model: str
@@ -118,6 +119,7 @@ class ModelResult:
     returned: ReturnedColumns | None = None
     build: RelationBuild | None = None
     failure_tables: list[str] = field(default_factory=list[str])
+    earlier_inputs: list[InputSpec] = field(default_factory=list[InputSpec])
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:

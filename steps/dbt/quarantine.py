@@ -10,6 +10,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.restricting import uses_python_functions
+from comity.steps.dbt.table_changes import back_up_and_restrict_table, drop_columns, drop_relation
 from comity.steps.enforcement.column_names import resolve_count_obligations
 from comity.steps.enforcement.obligations import (
     has_person_count_obligation,
@@ -31,7 +32,7 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
     ):
         names = format_truncated_list(added)
         # A hook or Python code can fill a column with anything.
-        if (model.has_post_hooks or model.kind == "python") and model.drop_columns(added):
+        if (model.has_post_hooks or model.kind == "python") and drop_columns(model, added):
             return f"The rows were kept, but these unexpected columns were dropped: {names}."
         return (
             f"The table was kept for its history, so these unexpected columns are still readable: {names}. If dbt's"
@@ -39,10 +40,10 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
         )
     if not model.is_local or model.get_relation().type != "table":
         # A renamed table would keep its grants, and a copy would inherit those of its schema.
-        return model.drop_relation()
+        return drop_relation(model)
     if has_value_obligations(permitted) or has_person_count_obligation(permitted):
         # In a masked table, there is no way to tell which rows a hook added, so delete them all.
-        backup = model.back_up_and_restrict_table((), f"delete from {model.name}")
+        backup = back_up_and_restrict_table(model, (), f"delete from {model.name}")
         return f"The unrestricted data was moved to {backup}. The model's table is now empty."
     backup = restrict_existing_table(model, permitted)
     return f"The unrestricted data was moved to {backup}. The model's table now contains only the permitted data."
@@ -84,4 +85,4 @@ def restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
             )
             same = f"comity_kept.comity_row = comity_old.{model.row_id}"
             removal += f" where not exists (select 1 from {kept_rows} as comity_kept where {same})"
-    return model.back_up_and_restrict_table(relation.list_columns_to_clear(permitted), removal)
+    return back_up_and_restrict_table(model, relation.list_columns_to_clear(permitted), removal)

@@ -1,6 +1,7 @@
 """Requests a second decision for a step whose output turns out to contain copies of classified columns.
 
-The second decision is needed because a record can contain only the classes that are in its permit.
+The second decision is needed because a record can contain only the classes that are in its permit. A dbt step
+needs one too if it reads earlier versions of its inputs, because a record can cite only the versions in its intent.
 """
 
 from __future__ import annotations
@@ -67,18 +68,23 @@ def request_second_permit(
     first_response: StepResponse,
     unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
+    *,
+    is_enforced: bool = False,
 ) -> StepResponse:
     """Get a second permit for a step whose output turned out to copy protected input columns.
 
     The second permit covers the outputs that don't have a materialization record yet. Work on them started under the
     first permit, so the second permit must have the same outputs, output directory, and execution mode. It must also
-    allow no additional column and drop no obligation.
+    allow no additional column and drop no obligation. If the first permit `is_enforced` already, the second one can't
+    be stricter either.
 
     Raises:
         `StepError`: if no such permit is granted. The error lists the copied columns.
     """
     causes, requested_at = build_column_copy_causes(request.column_copies), client.clock()
-    step = f"{request.step} (in which {permit_requests.format_reasons(causes)})"
+    finding = permit_requests.format_reasons(causes) if causes else "dbt read earlier versions of its inputs"
+    step = f"{request.step} (in which {finding})"
+    fix = "Declare the sources of these columns" if causes else "Select those inputs in the same run"
 
     def warn_waiting(response: StepResponse, needs: str, remaining_s: float) -> None:
         client.warn(
@@ -92,7 +98,7 @@ def request_second_permit(
         raise permit_requests.build_submission_error(step, exc) from exc
     if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
         error = permit_requests.build_not_permitted_error(
-            step, response, client.clock() - requested_at, _ADVICE
+            step, response, client.clock() - requested_at, _ADVICE if causes else f"{fix}."
         )
         error.causes += causes
         raise error
@@ -108,11 +114,13 @@ def request_second_permit(
         and response.way == first_response.way
     )
     if not is_same_work or any(
-        _is_less_restrictive(permitted[slot], before) for slot, before in unrecorded.items()
+        _is_less_restrictive(permitted[slot], before)
+        or (is_enforced and _is_less_restrictive(before, permitted[slot]))
+        for slot, before in unrecorded.items()
     ):
         text = (
-            f"Step {step} received a second permit that is incompatible with its first one. Declare the"
-            " sources of these columns, and run the step again."
+            f"Step {step} received a second permit that is incompatible with its first one."
+            f" {fix}, and run the step again."
         )
         raise WriteRefused(text, causes, response)
     return response

@@ -527,7 +527,22 @@ class StepLifecycle:
         reject_mixed_columns(self.require_permitted_output(asset, spec.partition), detector.copies)
         return value
 
-    def _request_second_decision(self, copies: list[ColumnCopy]) -> None:
+    def cite_input_versions(self, generations: Mapping[tuple[str, str], int]) -> None:
+        """Get a permit under which the remaining outputs cite these versions, keyed by input and partition.
+
+        Raises:
+            `StepError`: unless the new permit has the same terms as the one that is already being enforced.
+        """
+        inputs = [
+            replace(spec, generation=generations.get((spec.asset, spec.partition), spec.generation))
+            for spec in self.request.inputs
+        ]
+        self.request = replace(self.request, inputs=inputs)
+        self._request_second_decision(
+            self._copy_detector.copies if self._copy_detector else [], is_enforced=True
+        )
+
+    def _request_second_decision(self, copies: list[ColumnCopy], *, is_enforced: bool = False) -> None:
         """Request a second vote after an output turned out to copy protected input columns.
 
         The new intent lists the copied columns. Outputs that don't have a materialization record yet are then restarted
@@ -546,7 +561,9 @@ class StepLifecycle:
             self.request, self.response, unrecorded, self.recorded_outputs, copies
         )
         self.report_failure([SUPERSEDED])
-        response = request_second_permit(self.client, request, self.response, unrecorded, self.wait_max_s)
+        response = request_second_permit(
+            self.client, request, self.response, unrecorded, self.wait_max_s, is_enforced=is_enforced
+        )
         response, started = start_outputs(
             self.client,
             request,

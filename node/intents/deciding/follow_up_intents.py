@@ -3,7 +3,7 @@
 A copied column should have the same classes as its source. However, a version must be recorded with exactly the classes
 in its permit, so adding a class requires a new permit. The follow-up intent requests that permit. It lists the copied
 columns and the same input versions as the original intent. If the follow-up intent is deferred, rerunning the step
-resumes it.
+resumes it. A dbt step also submits one if its target has other versions of its inputs.
 
 Spec: docs/spec/lineage.md section 6.1.
 """
@@ -68,6 +68,11 @@ def register_second_intent(
         (core.identity.member, group.asset, item.partition, item.generation)
         for group in groups
         for item in group.items
+    }
+    read_slots |= {
+        (core.identity.member, resolve_asset_id(core, entry.asset), entry.partition, entry.generation)
+        for entry in request.inputs
+        if entry.generation
     }
     for coalition_request in (
         coalition_draft.request

@@ -23,6 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.intents.drafting.chosen_versions import resolve_chosen_versions
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -169,11 +170,16 @@ def split_step_by_coalition(
     first = cores[0]
     require_coalitions_available(first, request)
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
+    chosen = resolve_chosen_versions(first, request, realm)
     for entry in request.inputs:
         asset = resolve_asset_id(first, entry.asset)
-        inputs.setdefault(asset, []).append(
-            (entry, find_latest_input_version(cores, asset, entry.partition, realm))
+        records = chosen.get((asset, entry.partition))
+        version = (
+            InputVersion(records)
+            if records
+            else find_latest_input_version(cores, asset, entry.partition, realm)
         )
+        inputs.setdefault(asset, []).append((entry, version))
     step = StepCoalitionPlan(request, realm, inputs, _plan_outputs(first, request, frozenset(inputs)), [])
     present = [core for core in cores if first.coalitions.get_membership_status(core) == "member"] or list(
         cores

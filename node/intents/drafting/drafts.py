@@ -36,6 +36,7 @@ from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.record_limits import require_within_limits
 from comity.node.derived_state.stricter_rules import find_outdated_columns, require_input_meets_current_policy
 from comity.node.intents.drafting.attestations import sign_attestation
+from comity.node.intents.drafting.chosen_versions import substitute_chosen_versions
 from comity.node.intents.drafting.column_annotations import (
     add_column_annotations,
     get_applicable_column_copies,
@@ -618,9 +619,8 @@ def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: st
             409,
             format_missing_input_hint(core, asset, realm, partition, others),
         )
-    return tuple(
-        sorted(_get_second_intent_inputs(core, request.follows, newest) if request.follows else newest)
-    )
+    inputs = _get_second_intent_inputs(core, request.follows, newest) if request.follows else newest
+    return tuple(sorted(substitute_chosen_versions(core, request, realm, inputs)))
 
 
 def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:

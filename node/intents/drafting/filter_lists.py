@@ -52,6 +52,13 @@ def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepReq
     names |= {
         asset: sorted(set[str]().union(*names.values())) for asset in names if is_site_response_asset(asset)
     }
+    list_ids = {resolve_asset_id(core, name) for lists in names.values() for name in lists}
+    for entry in request.inputs:
+        if entry.generation and resolve_asset_id(core, entry.asset) in list_ids:
+            text = f"{entry.asset} is a filter list, so a step must read its latest version."
+            raise RequestRefusedError(
+                "input_without_lineage", text, 409, "Materialize it with this dbt target."
+            )
     known = names.keys() | {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     new = sorted(
         {name for lists in names.values() for name in lists if resolve_asset_id(core, name) not in known}

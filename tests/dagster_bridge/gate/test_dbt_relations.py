@@ -97,6 +97,10 @@ class Shop:
     def explain(self, asset):
         return self.project.node.comity("why", asset, status=None)
 
+    def list_input_generations(self, asset):
+        versions = self.project.node.comity("lineage", "show", asset)["actuations"]
+        return [version["generation"] for version in versions if not version["asset"].endswith(asset)]
+
     def list_refusal_codes(self, asset):
         return {code for refusal in self.explain(asset)["refused"] for code in refusal["codes"]}
 
@@ -145,8 +149,21 @@ def test_build_with_another_target_does_not_stand_in_for_production(shop):
 
     # Once both targets have governed builds, they can alternate, as in a blue/green project.
     assert shop.run("people", "agency/feed"), shop.log
+    assert shop.list_input_generations("agency/feed") == [2]
     assert shop.run("agency/feed", target="dev"), shop.log
+    assert shop.list_input_generations("agency/feed") == [1]
     assert (shop.run("send"), shop.sent) == (True, MASKED_ROWS), shop.log
+
+
+def test_unrecorded_table_of_another_target_is_read_only_if_it_is_a_copy(shop):
+    shop.set_policy()
+    assert shop.run("people"), shop.log
+    shop.query("create schema dev; create table dev.people as from prod.people limit 1")
+    assert not shop.run("agency/feed", target="dev")
+    assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
+    shop.query("create or replace table dev.people as from prod.people")
+    assert shop.run("agency/feed", target="dev"), shop.log
+    assert shop.list_input_generations("agency/feed") == [1]
 
 
 def test_deferral_is_refused_unless_it_reads_the_recorded_table(shop):

@@ -133,8 +133,8 @@ def test_dynamic_table_export_must_be_created_with_a_column_list():
 
 def test_columns_that_spark_adds_to_a_hudi_snapshot_are_allowed():
     model = create_model("spark", materialized="snapshot", file_format="hudi")
-    model._node.resource_type = "snapshot"
-    vars(model._node.config).update(
+    model.node.resource_type = "snapshot"
+    vars(model.node.config).update(
         unique_key=["id", "ward"], snapshot_table_column_names={"id": "dbt_scd_id"}
     )
     names = ["id", "dbt_scd_id", "dbt_unique_key_2", "_hoodie_record_key", "dbt_unique_key_3"]
@@ -144,7 +144,7 @@ def test_columns_that_spark_adds_to_a_hudi_snapshot_are_allowed():
 
 def test_relation_that_rejects_select_star_is_described_from_the_catalog():
     model = create_model("databricks", materialized="metric_view")
-    model._adapter.get_columns_in_relation = lambda _: [SimpleNamespace(name="total", dtype="bigint")]
+    model.adapter.get_columns_in_relation = lambda _: [SimpleNamespace(name="total", dtype="bigint")]
     assert open_relation(model).names == ["total"]
 
 

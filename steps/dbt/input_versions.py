@@ -1,0 +1,106 @@
+"""Determines which version of each input a dbt command reads, and refuses a table that no record describes.
+
+A step gets its permit for the latest versions, before dbt has chosen a target. With another target, the models read the
+versions that were last built there, and their records must cite those instead.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Any
+
+from comity.node.client import InputSpec
+from comity.node.client.relation_schemas import InputRelation
+from comity.node.client.stored_data_schemas import Relation
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.relation_rules import describe_other_relation
+from comity.steps.dbt.relations import identify_relation, iter_read_relations
+from comity.steps.engines.engine_base import EngineFailedError
+from comity.steps.tables.formats import build_unwritable_error
+
+
+class InputVersions:
+    """The versions that one dbt command reads. dbt calls this class from several threads."""
+
+    def __init__(self, plan: DbtPlan, manifest: Any) -> None:
+        self._plan, self._manifest, self._lock = plan, manifest, threading.Lock()
+        self._earlier: dict[str, list[InputSpec]] | None = None
+        self._digests: dict[str, str] = {}
+
+    def list_earlier_versions(self) -> list[InputSpec]:
+        with self._lock:
+            return [spec for specs in (self._earlier or {}).values() for spec in specs]
+
+    def check_parents(self, model: DbtModel) -> dict[str, str]:
+        """Return a warning for each parent of which a model reads an earlier version, keyed by the parent's ID.
+
+        Raises:
+            `UnwritableError`: if no record describes a table that the model reads.
+        """
+        warnings: dict[str, str] = {}
+        if self._plan.is_preview:
+            return warnings
+        for parent, relation, is_deferred in iter_read_relations(model.adapter, self._manifest, model.node):
+            if is_deferred and parent in self._plan.models:
+                problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
+                raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
+            for recorded in (
+                each for each in self._plan.inputs.get(parent, ()) if each.is_elsewhere(relation)
+            ):
+                problem = describe_other_relation(recorded, relation)
+                if is_deferred:
+                    fix = "dbt would defer to the second table. Run dbt without --defer, or in a preview."
+                    raise build_unwritable_error("relation_mismatch", problem, fix)
+                generation = recorded.find_generation(relation)
+                if not generation and not self._is_copy(model, parent, recorded):
+                    raise build_unwritable_error(
+                        "relation_mismatch",
+                        f"{problem} This model reads the second table, which has no equivalent record.",
+                        f"Materialize {recorded.asset} with this target, or select it in the same run.",
+                    )
+                if generation not in (0, recorded.generation):
+                    warnings[parent] = (
+                        f"{problem} {model.alias} therefore reads the earlier version {generation}."
+                    )
+            if parent in warnings:
+                self._remember_earlier_versions(model, parent, relation)
+        return warnings
+
+    def _remember_earlier_versions(self, model: DbtModel, parent: str, relation: Relation) -> None:
+        with self._lock:
+            if self._earlier is None:
+                # Each change costs a new decision, so also resolve the inputs of later models, unless dbt may defer.
+                nodes = filter(None, map(self._manifest.nodes.get, self._plan.inputs))
+                self._earlier = {
+                    node.unique_id: self._list_versions_in(
+                        node.unique_id, identify_relation(model.adapter, node)
+                    )
+                    for node in nodes
+                    if not getattr(node, "defer_relation", None)
+                }
+            self._earlier[parent] = self._list_versions_in(parent, relation)
+
+    def _list_versions_in(self, parent: str, relation: Relation) -> list[InputSpec]:
+        return [
+            InputSpec(recorded.asset, recorded.partition, generation=generation)
+            for recorded in self._plan.inputs[parent]
+            if (generation := recorded.find_generation(relation)) not in (0, recorded.generation)
+        ]
+
+    def _is_copy(self, model: DbtModel, parent: str, recorded: InputRelation) -> bool:
+        """Check whether a hash shows that a parent's table contains its latest version, as it does after a clone."""
+        if recorded.digest and parent not in self._digests:
+            table = DbtModel(model.adapter, self._manifest.nodes[parent], {})
+            with (
+                suppress(EngineFailedError),
+                table.engine.translate_errors(f"Cannot read {table.name}", hide_values=True),
+                table.read_committed_state(),
+            ):
+                content = measure_relation(
+                    table.engine, table.name, should_hash=True, can_load=table.is_local
+                )
+                self._digests[parent] = content.digest
+        return self._digests.get(parent) == recorded.digest
