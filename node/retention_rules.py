@@ -233,6 +233,7 @@ TABLES: Final = {
     "inspections": TableRetentionRule(),
     "version_facts": TableRetentionRule(),
     "relations": TableRetentionRule(),
+    "file_checks": TableRetentionRule(),
     "version_relations": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),

@@ -44,7 +44,6 @@ from comity.node.node_dir.data_keys import ensure_data_secret
 from comity.node.node_dir.metrics_token import read_metrics_token
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.peer_proxy import build_peer_connector
-from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.periodic_tasks import POLL_INTERVAL_S, PeriodicTasks
 from comity.node.pooling.site import Site
@@ -357,6 +356,7 @@ class _Node:
         self._servers_started.set()
         self.nursery.start_soon(self._poll_for_joined_coalitions)
         self.nursery.start_soon(self.sharing.run_reconciliation_loop, self.first_service)
+        self.nursery.start_soon(self.sharing.uploads.run)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
     def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
@@ -616,9 +616,7 @@ class _Node:
 
     @cached_property
     def sharing(self) -> ShareService:
-        return ShareService(
-            SharedFileStore(self.directory.home.shared_files, self.directory.config.shares_bytes_max)
-        )
+        return ShareService(self.directory.home, self.directory.config)
 
     @cached_property
     def invitations(self) -> InvitationServer:

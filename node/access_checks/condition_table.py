@@ -149,6 +149,7 @@ CONDITION_TABLE: Final = (
     ConditionRow(version_conditions.check_sealed_if_required, Remedy.OPERATOR, _exempt_uses(
         "No file is sent from the store.", *_list_uses_except("copy", "fetch"),
     )),
+    ConditionRow(version_conditions.check_file_was_checked, Remedy.OPERATOR, _NO_SHARE),
 
     # A result: a version that must be approved individually
     ConditionRow(receiver_conditions.check_result_not_declined, Remedy.NEW_VERSION, {

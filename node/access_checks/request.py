@@ -104,6 +104,7 @@ class AccessRequest(Generic[U_co]):
         core: the coalition in which the use is requested.
         receiver: the partner that receives the data, or `EVERYBODY` for all members.
         is_unencrypted: whether the file that would be copied is not sealed.
+        requires_full_check: whether a shared file must have passed the checks of `check_shares = "required"`.
     """
 
     use: U_co
@@ -112,6 +113,7 @@ class AccessRequest(Generic[U_co]):
     permits: Sequence[CoalitionPermit] = ()
     receiver: str = ""
     is_unencrypted: bool = False
+    requires_full_check: bool = False
 
     @cached_property
     def records(self) -> list[CoalitionVersion]:

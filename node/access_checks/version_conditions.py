@@ -16,6 +16,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import is_asset_governed, require_governance
+from comity.node.derived_state.file_checks import explain_unserved_file
 from comity.node.derived_state.filter_lists import require_current_lists_for_copy
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.sealing import must_be_sealed
@@ -164,6 +165,13 @@ def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[U
             yield UnmetCondition.from_refusal(
                 build_unconfirmed_restore_error(core, doubt), version.body.asset
             )
+
+
+def check_file_was_checked(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+    """Yield an unmet condition for each shared file that differs from its record, or lacks a required check."""
+    for core, version in request.versions:
+        if text := explain_unserved_file(core, version, requires_full_check=request.requires_full_check):
+            yield UnmetCondition(CodedReason("share_check_failed", message=text), core, version.body.asset)
 
 
 def check_sealed_if_required(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:

@@ -334,7 +334,11 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
         response = materializations.record_materialization(
-            at.core, body, is_retry=at.retry_age_s is not None, workload=at.workload
+            at.core,
+            body,
+            is_retry=at.retry_age_s is not None,
+            workload=at.workload,
+            files=sharing.files if is_shared() else None,
         )
         # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
         # remains a separate dataset.

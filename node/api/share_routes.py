@@ -10,7 +10,6 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgspec
-import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -145,19 +144,24 @@ async def upload_file_part(
     ] = "",
     salted: bool = False,
 ) -> Response:
-    """Upload part of a shared output's file as the request body, before the version is recorded."""
+    """Upload part of a shared output's file as the request body, before the version is recorded.
+
+    With the last part, the node checks the file against its permit, which can take minutes.
+    """
     core, start_record = await at.service.call(
         shares.require_own_start_record, at.core, parse_hex_id(start, "start")
     )
     await at.authorize_request(start_record.body.intent)
     upload = await at.service.call(shares.authorize_upload, core, start_record, partition)
-    if upload is not None:
-        expected_digest = parse_hex_id(digest, "digest").hex() if digest else ""
-        add = partial(
-            at.dependencies.sharing.files.write_chunk, upload, offset, await request.body(), expected_digest
-        )
-        await trio.to_thread.run_sync(partial(add, salted=salted))
-    return build_json_response(FilePartResponse(kept=upload is not None))
+    is_kept = upload is not None and await at.dependencies.sharing.uploads.receive_part(
+        at.service,
+        upload,
+        offset,
+        await request.body(),
+        parse_hex_id(digest, "digest").hex() if digest else "",
+        salted=salted,
+    )
+    return build_json_response(FilePartResponse(kept=is_kept))
 
 
 @routes.get("/steps/{intent}/files", list[PartnerFile])

@@ -18,6 +18,7 @@ import trio
 from comity.attestation.state_machines.releases import compute_release_subject
 from comity.gossip.transport import PeerName
 from comity.node.api.partner_terms import ShareTermsFetcher
+from comity.node.api.upload_checks import UploadReceiver
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import TRANSFER_BROKEN
 from comity.node.core.core import CoalitionCore
@@ -25,6 +26,8 @@ from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import LANE
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.intents.execution import fetches, shares
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, read_range
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError, StoreError
@@ -47,8 +50,11 @@ PARTITION_BATCH_SIZE: Final = 16
 class ShareService:
     """The service that stores and serves a node's shared files, for all of its coalitions."""
 
-    def __init__(self, files: SharedFileStore) -> None:
-        self.files = files
+    def __init__(self, home: NodeDirectory, config: Config) -> None:
+        self.files = SharedFileStore(
+            home.shared_files, config.shares_bytes_max, requires_full_check=config.check_shares == "required"
+        )
+        self.uploads = UploadReceiver(self.files, home, config)
         self.partner_terms = ShareTermsFetcher()
 
     async def handle_file_request(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:

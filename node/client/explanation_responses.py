@@ -10,6 +10,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.code_schemas import CodeStatement
 from comity.node.client.responses import DecisionDetails, IntentDetails, ReasonEntry, WaitingSummary
+from comity.node.client.share_schemas import CheckLevel
 from comity.node.client.stored_data_responses import (
     AssetInspection,
     GapEntry,
@@ -209,6 +210,8 @@ class WhyResponse(TypedDict):
     """The latest inspection result for the asset's partition, or null if its latest version has none."""
     relation: NotRequired[str]
     """The table or view that dbt built the latest version into, with the dbt target. Omitted if it is unknown."""
+    share_check: NotRequired[CheckLevel]
+    """For a shared asset, how the node checked the latest version's file, as in a share's `check` field."""
     asset_inspection: NotRequired[AssetInspection | None]
     """The inspection results for all of the asset's partitions, or null if there are none."""
     intents: list[ExplainedIntent]

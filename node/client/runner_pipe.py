@@ -22,6 +22,7 @@ import msgspec
 
 from comity.node.client.pool_schemas import OfferRequest
 from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection
+from comity.node.client.share_schemas import CheckedFile
 from comity.node.client.step_schemas import (
     CodedReason,
     ColumnAnnotationSpec,
@@ -236,6 +237,22 @@ class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):
     lacks_memory: bool
 
 
+class FileCheckJob(msgspec.Struct, frozen=True):
+    """A job for `steps/share_checks`, which compares an uploaded file with its permit.
+
+    Attributes:
+        is_full: whether to run the checks that `check_shares = "required"` adds.
+        is_salted: whether an unencrypted file ends with the salt of its digest.
+        key: the key of a sealed file.
+    """
+
+    path: str
+    permitted: PermittedOutput
+    is_full: bool
+    is_salted: bool = False
+    key: bytes = b""
+
+
 Job: TypeAlias = (
     ParseJob
     | QueryJob
@@ -285,6 +302,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     rows_made: int = 0
     parts: list[ResultPreviewSection] = []
+    checked: CheckedFile | None = None
     misfits: list[str] = []
     assumptions: list[str] = []
     withheld: list[tuple[str, str, str]] = []
@@ -330,7 +348,8 @@ class JobProcess:
                 f"{exc} (exit status {status})", timed_out=isinstance(exc, TimeoutError)
             ) from exc
 
-    def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
+    def start(self) -> None:
+        """Start the subprocess, unless it is running."""
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._process = subprocess.Popen(  # noqa: S603  # the command is Comity's own
@@ -342,6 +361,9 @@ class JobProcess:
                 cwd="/",
                 start_new_session=True,
             )
+
+    def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
+        self.start()
         process: Any = self._process
         unsent, received, deadline = memoryview(line + b"\n"), bytearray(), time.monotonic() + timeout_s
         os.set_blocking(process.stdin.fileno(), False)

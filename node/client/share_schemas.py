@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import dropwhile
+from typing import Final, Literal, TypeAlias
 
 from comity.protocol.exchange.partitioning import Partitioning
 
@@ -11,6 +13,9 @@ NOT_SHARED: Final = "asset_not_shared"
 VERSION_REPLACED: Final = "version_replaced"
 WRITER_OFFLINE: Final = "writer_offline"
 TRANSFER_BROKEN: Final = "transfer_broken"
+CHECK_FAILED: Final = "share_check_failed"
+
+CheckLevel: TypeAlias = Literal["full", "basic", "none", "not_needed"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +78,38 @@ class ShareState:
     """Why no recipient can fetch a version."""
     is_restricted: bool = False
     """Whether recipients need this organization's consent to pass the data on to other members."""
+    check: CheckLevel | None = None
+    """How the node checked the latest version's file: `full` with `check_shares = "required"`, `basic` without it,
+    `not_needed` if the permit restricts nothing, or `none`. Null if the node has no such file.
+    """
+    unchecked_files: int = 0
+    """The number of partitions whose latest file lacks the check that the node's settings now call for."""
+    can_check: bool = False
+    """Whether the node has the `tables` extra, which it needs in order to check files."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedFile:
+    """What the node found in an uploaded file that complies with its permit."""
+
+    media_type: str
+    size: int
+    rows: int
+    columns: list[str]
+    index_candidates: list[str]
+    """The columns that may have been a data frame's index."""
+
+
+def list_unrecorded_columns(
+    columns: Sequence[str], recorded: Collection[str], index: Collection[str]
+) -> list[str]:
+    """Return the columns of a file that its record doesn't list, ignoring case and leading `index` columns.
+
+    The result is empty for a record without columns.
+    """
+    listed, levels = set(map(str.casefold, recorded)), set(map(str.casefold, index))
+    rest = list(dropwhile(lambda name: name.casefold() in levels and name.casefold() not in listed, columns))
+    return [name for name in rest or columns if listed and name.casefold() not in listed]
 
 
 @dataclass(frozen=True, slots=True)

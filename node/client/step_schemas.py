@@ -626,6 +626,12 @@ class ReadResponse:
     """Whether the rejected data replaced, possibly in audit mode, a version that a step derived from governed inputs.
     `comity adopt` must then skip the data, because it may contain what those inputs' rules withheld.
     """
+    columns: list[str] = field(default_factory=list[str])
+    """For a partner's version, the columns in its record. Reject a file that has any others, unless this is empty."""
+    index_columns: list[str] | None = field(default_factory=list[str])
+    """The columns that such a file may also have as its index, because the record describes a store that may drop an
+    index. Null if the permit allows any name.
+    """
 
 
 @dataclass(frozen=True, slots=True)

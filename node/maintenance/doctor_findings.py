@@ -52,6 +52,7 @@ CHECKS: Final = (
     "ends",
     "published",
     "exports",
+    "shares",
     "lists",
     "inspection",
     "stored_data",

@@ -15,6 +15,7 @@ from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import format_truncated_list
+from comity.node.client.share_client import list_shares
 from comity.node.client.workload_schemas import parse_workload_name
 from comity.node.clock import HOUR_S
 from comity.node.coalition.coalition_file import read_coalition_file
@@ -434,6 +435,37 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
             yield build_warning_finding("published", f"{text} Delete the copy.", about=version.asset)
 
 
+def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
+    """Report the shared files in this coalition that the node hasn't checked against their permits."""
+    if not context.is_responding or context.config is None:
+        return
+    try:
+        name = context.responses["coalition"]["name"]
+        shares = [share for share in list_shares(_create_client(context)) if share.coalition == name]
+    except NodeError as exc:
+        yield build_skipped_finding("shares", f"Can't list the shares: {exc}")
+        return
+    is_required, command = (
+        context.config.check_shares == "required",
+        f"comity share --home {context.home.quoted_path}",
+    )
+    if not all(share.can_check for share in shares):
+        effect = "rejects restricted files" if is_required else "shares files without checking them"
+        text = f"The node {effect}, because it lacks the `tables` extra. Install it, and restart the node:"
+        yield build_warning_finding("shares", text, "pip install 'comity[tables]'")
+    if unchecked := [share.asset for share in shares if share.unchecked_files]:
+        effect = (
+            "withholds files that lack the required check"
+            if is_required
+            else "serves files that it hasn't checked"
+        )
+        text = f"The node {effect}. Materialize these assets again: {_format_asset_names(unchecked)}"
+        yield build_warning_finding("shares", text, command)
+    elif shares and shares[0].can_check:
+        more = "" if is_required else ' To scan them for PII too, set check_shares = "required" in node.toml.'
+        yield build_ok_finding("shares", f"The node checks shared files against their permits.{more}")
+
+
 def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Report closed exports that have undecided columns, and assets that may be exports without being declared.
 
@@ -495,5 +527,6 @@ CHECKS: Final = (
     check_expiring_items,
     check_assets_under_old_policy,
     check_exports,
+    check_shares,
     check_opt_out_lists,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from comity.node.client.share_schemas import CheckLevel
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.messages.inspections import describe_worst_partition, format_age
 from comity.node.messages.version_states import OVERWRITTEN_MESSAGE, describe_audit_mode_sources
@@ -46,10 +47,21 @@ def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:
         yield describe_audit_mode_sources(sources)
 
 
+def describe_share_check(level: CheckLevel) -> str:
+    return {
+        "full": "The node ran all of its checks on the latest version's shared file.",
+        "basic": "The node checked the columns and masks of the latest version's shared file, without a PII scan.",
+        "none": "The node has not checked a shared file for the latest version.",
+        "not_needed": "The node has not checked the latest version, because its permit restricts nothing.",
+    }[level]
+
+
 def iter_inspection_lines(explanation: WhyResponse) -> Iterator[str]:
-    """Yield a dbt model's relation, the latest inspection result unless a warning has it, and the worst partition."""
+    """Yield a version's relation and file check, its inspection unless a warning has it, and the worst partition."""
     if relation := explanation.get("relation"):
         yield f"The latest version was recorded for {quote_if_needed(relation)}."
+    if level := explanation.get("share_check"):
+        yield describe_share_check(level)
     result, overall, now = (
         explanation.get("inspection"),
         explanation.get("asset_inspection"),

@@ -149,7 +149,7 @@ def _validate_printable_text(text: str) -> str:
     return text
 
 
-def _parse_target_names(value: Any) -> tuple[str, ...]:
+def _parse_strings(value: Any) -> tuple[str, ...]:
     # `NAMES_MAX` doesn't apply, because a project may have one target for each of its tenants.
     return tuple(map(_validate_printable_text, msgspec.convert(value, tuple[str, ...])))
 
@@ -290,6 +290,19 @@ class Config:
         "The maximum disk space, in bytes, that the node may use to store the tables that it shares.",
         _ExampleValue(20_000_000_000),
     ] = 20_000_000_000
+    check_shares: Annotated[
+        Literal["basic", "required"],
+        TomlFormat('"basic" or "required"'),
+        'How the node checks the files that it shares. "basic" compares their columns and masks with the permit.',
+        '"required" also scans them for PII and hidden data, and serves no file that has missed these checks.',
+        _ExampleValue("required"),
+    ] = "basic"
+    shares_harmless: Annotated[
+        tuple[str, ...],
+        TomlFormat("a list of strings", _parse_strings),
+        "The values that the node's own PII scan ignores. It doesn't trust the `harmless` lists in a pipeline's files.",
+        _ExampleValue(("help@shop.example",)),
+    ] = ()
     store: Annotated[
         Path,
         TomlFormat(f"a file path ({_PATH_FORMAT})", _parse_path),
@@ -375,7 +388,7 @@ class Config:
     ] = False
     production_targets: Annotated[
         tuple[str, ...],
-        TomlFormat("a list of dbt target names", _parse_target_names),
+        TomlFormat("a list of dbt target names", _parse_strings),
         "The dbt targets that write production tables. Builds with any other target must be previews.",
         "If not set, every target is accepted.",
         _ExampleValue(("prod",)),

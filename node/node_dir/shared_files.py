@@ -2,8 +2,8 @@
 
 Files are uploaded in chunks, read in ranges, and eventually deleted. The layout is:
 
-    shared/<asset>/<partition>/<generation>-<digest>[.sealed]    A complete file whose digest has been verified.
-    shared/<asset>/<partition>/<generation>-<start>.part         A file that is being uploaded.
+    shared/<asset>/<partition>/<generation>-<digest>[.sealed]    A complete file that has passed its checks.
+    shared/<asset>/<partition>/<generation>-<start>.part         A file that is being uploaded or checked.
 
 `<asset>` and `<partition>` are hashes of the names. `<generation>` is the version number, and `<start>` identifies the
 attempt that is writing the file.
@@ -20,9 +20,11 @@ import hashlib
 import os
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
+from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -55,6 +57,17 @@ class Upload:
 
 
 @dataclass(frozen=True, slots=True)
+class ReceivedFile:
+    """A complete upload that has the reported digest, but isn't served yet. Only a sealed file has a `header`."""
+
+    upload: Upload
+    path: Path
+    final_path: Path
+    is_salted: bool
+    header: sealing.SealedFileHeader | None
+
+
+@dataclass(frozen=True, slots=True)
 class RetainedFiles:
     """The shared files to keep in one partition's folder when old files are deleted.
 
@@ -64,6 +77,15 @@ class RetainedFiles:
     folder: Path
     names: Collection[str] = ()
     generation: int = 0
+
+
+def get_version_file_name(version: MaterializationRecord) -> str:
+    digest = (version.shared or version.content).digest.hex()
+    return _format_file_name(version.generation, digest, is_sealed=bool(version.seal))
+
+
+def _format_file_name(generation: int, digest: str, *, is_sealed: bool) -> str:
+    return f"{generation}-{digest}{_SEALED_SUFFIX if is_sealed else ''}"
 
 
 def _hash_folder_name(text: str) -> str:
@@ -86,19 +108,33 @@ def get_file_size(path: Path) -> int | None:
 class SharedFileStore:
     """A thread-safe store for the files that partners download, in the node directory's `shared` folder."""
 
-    def __init__(self, root: Path, bytes_max: int) -> None:
+    def __init__(self, root: Path, bytes_max: int, *, requires_full_check: bool = False) -> None:
+        self.requires_full_check = requires_full_check
         self._root, self._bytes_max = root, bytes_max
         self._lock = threading.RLock()
         self._used_bytes: int | None = None
+
+    @cached_property
+    def can_check(self) -> bool:
+        """Whether the `tables` extra is installed, without which the node can't read the files."""
+        return all(map(find_spec, ("pandas", "pyarrow", "phonenumbers", "stdnum")))
 
     def get_folder(self, asset: str, partition: str | None = None) -> Path:
         folder = self._root / _hash_folder_name(asset)
         return folder if partition is None else folder / _hash_folder_name(partition)
 
     def get_version_path(self, version: MaterializationRecord) -> Path:
-        digest = (version.shared or version.content).digest.hex()
-        name = f"{version.generation}-{digest}{_SEALED_SUFFIX if version.seal else ''}"
-        return self.get_folder(version.asset, version.partition) / name
+        return self.get_folder(version.asset, version.partition) / get_version_file_name(version)
+
+    def get_final_path(self, upload: Upload, digest: str, *, is_sealed: bool) -> Path:
+        return self._get_partial_path(upload).with_name(
+            _format_file_name(upload.generation, digest, is_sealed=is_sealed)
+        )
+
+    def _get_partial_path(self, upload: Upload) -> Path:
+        return (
+            self.get_folder(upload.asset, upload.partition) / f"{upload.generation}-{upload.start.hex()}.part"
+        )
 
     def list_folders(self, asset: str | None = None) -> list[Path]:
         """Return the folders of all assets or, if `asset` is given, the folders of that asset's partitions."""
@@ -107,29 +143,50 @@ class SharedFileStore:
     def compute_folder_size(self, folder: Path) -> int:
         return sum(get_file_size(path) or 0 for path in _walk_files(folder))
 
-    def write_chunk(
-        self, upload: Upload, offset: int, data: bytes, digest: str = "", *, salted: bool = False
-    ) -> None:
-        """Write one chunk of an uploaded file, and finalize the file if `digest` is given.
-
-        Only the last chunk comes with the version's digest. Sending a chunk again has no effect.
+    def write_chunk(self, upload: Upload, offset: int, data: bytes) -> None:
+        """Write one chunk of an uploaded file. Sending the latest chunk again has no effect.
 
         Raises:
             `RequestRefusedError`: `shares_full` if the quota or the disk is full, or `transfer_broken` if earlier
-                chunks are missing or the digest does not match.
+                chunks are missing.
         """
-        folder = self.get_folder(upload.asset, upload.partition)
-        partial_path, final_name = (
-            folder / f"{upload.generation}-{upload.start.hex()}.part",
-            f"{upload.generation}-{digest}",
+        with self._discard_on_error(upload) as path:
+            self._append_chunk(path, offset, data)
+
+    def verify_upload(self, upload: Upload, digest: str, *, salted: bool) -> ReceivedFile:
+        """Sync a complete upload to disk, or raise `RequestRefusedError` if it doesn't have the reported digest."""
+        with self._discard_on_error(upload) as path, path.open("rb") as file:
+            header = _read_sealed_header(file, upload)
+            if (
+                _read_sealed_digest(file) if header else _compute_unsealed_digest(file, salted=salted)
+            ) != digest:
+                raise _build_transfer_error("its digest doesn't match the one that the step reported")
+            os.fsync(file.fileno())
+        return ReceivedFile(
+            upload, path, self.get_final_path(upload, digest, is_sealed=bool(header)), salted, header
         )
+
+    def delete_earlier_attempt(self, received: ReceivedFile) -> None:
+        with self._discard_on_error(received.upload), self._lock:
+            if received.final_path.exists():
+                received.final_path.unlink()
+                self._used_bytes = None
+                sync_folder(received.final_path.parent)
+
+    def publish_file(self, received: ReceivedFile) -> None:
+        """Give a file the name under which partners can fetch it once its version is recorded."""
+        with self._discard_on_error(received.upload) as path:
+            path.replace(received.final_path)
+            sync_folder(path.parent)
+
+    def discard_upload(self, upload: Upload) -> None:
+        self._delete_files([self._get_partial_path(upload)])
+
+    @contextmanager
+    def _discard_on_error(self, upload: Upload) -> Generator[Path]:
+        partial_path = self._get_partial_path(upload)
         try:
-            if digest and any((folder / name).exists() for name in (final_name, final_name + _SEALED_SUFFIX)):
-                self._delete_files([partial_path])
-                return
-            self._append_chunk(partial_path, offset, data)
-            if digest:
-                self._finalize_upload(partial_path, folder / final_name, upload, digest, salted=salted)
+            yield partial_path
         except FileNotFoundError:
             raise _build_transfer_error("earlier parts of the upload are missing") from None
         except OSError as exc:
@@ -186,19 +243,6 @@ class SharedFileStore:
                 ),
             )
         self._used_bytes += extra_bytes
-
-    def _finalize_upload(
-        self, partial_path: Path, final_path: Path, upload: Upload, digest: str, *, salted: bool
-    ) -> None:
-        with partial_path.open("rb") as file:
-            sealed_digest = _read_sealed_digest(file, upload)
-            if (sealed_digest or _compute_unsealed_digest(file, salted=salted)) != digest:
-                raise _build_transfer_error("its digest doesn't match the one that the step reported")
-            os.fsync(file.fileno())
-        partial_path.replace(
-            final_path.with_name(final_path.name + _SEALED_SUFFIX) if sealed_digest else final_path
-        )
-        sync_folder(final_path.parent)
 
     def prune_partition(self, retained: RetainedFiles) -> None:
         """Delete a partition's shared files, except for those that `retained` lists.
@@ -261,20 +305,17 @@ def _build_transfer_error(reason: str) -> RequestRefusedError:
     )
 
 
-def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
-    """Return the content digest stored in an uploaded, sealed file.
-
-    Return `""` if the file was not sealed with the key for the version that is being uploaded.
-    """
-    first = file.read(sealing.SEALED_HEADER_BYTES_MAX)
-    if not first.startswith(sealing.MAGIC):
-        return ""
+def _read_sealed_header(file: BinaryIO, upload: Upload) -> sealing.SealedFileHeader | None:
+    """Return a file's header, or `None` if the file doesn't claim to be sealed for this upload."""
     try:
-        seal = sealing.parse_sealed_header(first).seal
+        header = sealing.parse_sealed_header(file.read(sealing.SEALED_HEADER_BYTES_MAX))
     except DecodeError:
-        return ""
-    if seal[sealing.SECRET_ID_BYTES :] != sealing.derive_seal_salt(upload.start, upload.partition):
-        return ""
+        return None
+    seal = header.secret_id + sealing.derive_seal_salt(upload.start, upload.partition)
+    return header if header == sealing.SealedFileHeader(upload.asset, seal, upload.partition) else None
+
+
+def _read_sealed_digest(file: BinaryIO) -> str:
     file.seek(-sealing.SEALED_FOOTER.size, os.SEEK_END)
     digest: bytes = sealing.SEALED_FOOTER.unpack(file.read())[0]
     return digest.hex()

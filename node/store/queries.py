@@ -526,15 +526,15 @@ class Store(Database):
             ).fetchall()
         return row_type.from_columns(rows[0]) if rows else None
 
-    def find_all(self, row_type: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
-        """Return the rows of type `row_type` whose first field equals `key`, sorted by their second field.
+    def find_all(self, row_type: type[RowT], *key: object, last: int = -1) -> list[RowT]:
+        """Return the rows of type `row_type` whose leading fields equal `key`, sorted by the next field.
 
         If `last` is given, return only that many rows from the end.
         """
-        order = f" ORDER BY {row_type.__struct_fields__[1]} DESC LIMIT ?"
+        order = f" ORDER BY {row_type.__struct_fields__[len(key)]} DESC LIMIT ?"
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
-                sql_statements.build_keyed_statement("SELECT *", row_type, 1) + order, (key, last)
+                sql_statements.build_keyed_statement("SELECT *", row_type, len(key)) + order, (*key, last)
             ).fetchall()
         return [row_type.from_columns(row) for row in reversed(rows)]
 

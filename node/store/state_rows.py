@@ -193,6 +193,25 @@ class VersionRelationRow(TableRow, frozen=True):
     relation: bytes
 
 
+class FileCheckRow(TableRow, frozen=True):
+    """The marker of an uploaded file. See `node/derived_state/file_checks.py`.
+
+    Attributes:
+        name: the file's name, which contains its version number and digest.
+        start: the ID of the start record under which the file was uploaded.
+        level: a `CheckLevel`.
+        file: a `CheckedFile` as JSON, or empty if the node didn't read the file.
+    """
+
+    table = "file_checks"
+    asset: str
+    partition: str
+    name: str
+    start: bytes
+    level: str
+    file: bytes
+
+
 class InspectionRow(TableRow, frozen=True):
     """The latest result of inspecting a partition's stored data. See `node/derived_state/inspections.py`.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 10
+SCHEMA_VERSION: Final = 11
 """The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -214,6 +214,11 @@ CREATE TABLE relations (
 CREATE TABLE version_relations (
     realm VARCHAR, asset VARCHAR, partition VARCHAR, generation BIGINT, relation BLOB,
     PRIMARY KEY (realm, asset, partition)
+)""",
+    11: """
+CREATE TABLE file_checks (
+    asset VARCHAR, partition VARCHAR, name VARCHAR, start BLOB, level VARCHAR, file BLOB,
+    PRIMARY KEY (asset, partition, name)
 )""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end

@@ -42,6 +42,7 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import add_review_details_to_needs, build_statement_summary
 from comity.node.derived_state.exports import is_export
+from comity.node.derived_state.file_checks import get_check_level
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
 from comity.node.derived_state.inspections import find_asset_inspection, find_inspection
 from comity.node.derived_state.intent_status import find_latest_decision
@@ -55,6 +56,7 @@ from comity.node.derived_state.record_lookup import (
     list_asset_heads,
 )
 from comity.node.derived_state.relations import find_version_relation
+from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
@@ -235,6 +237,8 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
     }
     if newest is not None and (relation := find_version_relation(core, newest)):
         response["relation"] = relation.describe()
+    if newest is not None and list_sharing_coalitions(core, newest.body.asset):
+        response["share_check"] = get_check_level(core, newest)
     return _add_stored_data(core, subject, response)
 
 

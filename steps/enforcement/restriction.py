@@ -668,7 +668,9 @@ def _has_fields(kind: Any) -> bool:
     checking a type's child types.
     """
     is_json = getattr(kind, "extension_name", "") == "arrow.json"
-    return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
+    if isinstance(kind, pa.BaseExtensionType) and not is_plain_extension_type(kind):
+        return is_json or _has_fields(kind.storage_type)
+    return isinstance(kind, (pa.StructType, pa.UnionType))
 
 
 def _contains_type(kind: Any, test: Callable[[Any], bool]) -> bool:

@@ -88,11 +88,11 @@ def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None)
     decryption key. A caller without a permit omits it, and so can't read a sealed version.
 
     Raises:
-        `StepError`: if no key is available.
+        `StepError`: if no key is available, or a partner's file has a column that its record doesn't list.
         `FileError`: if the file is truncated or has been modified.
     """
     if version.sealed is None:
-        return version
+        return _require_recorded_columns(version)
     header, decrypt = version.sealed
     key = get_key(header) if get_key is not None else None
     if key is None:
@@ -102,4 +102,12 @@ def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None)
         )
         text = f"{version.where} {KEY_UNAVAILABLE_MESSAGE if get_key is None else reason}"
         raise ReadRefused(text, [CodedReason("input_sealed", {"asset": header.asset}, message=text)])
-    return replace(version, content=decrypt(key), sealed=None)
+    return _require_recorded_columns(replace(version, content=decrypt(key), sealed=None))
+
+
+def _require_recorded_columns(version: StoredVersion[C]) -> StoredVersion[C]:
+    if version.recorded_columns:
+        from comity.steps.lifecycle.partner_columns import require_recorded_columns
+
+        require_recorded_columns(version)
+    return version

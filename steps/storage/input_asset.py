@@ -206,7 +206,13 @@ def _recover_staged(
 
 
 def _attach_record_details(version: StoredVersion[C], response: ReadResponse) -> StoredVersion[C]:
-    return replace(version, rows=response.rows, actuation=response.actuation)
+    return replace(
+        version,
+        rows=response.rows,
+        actuation=response.actuation,
+        recorded_columns=response.columns,
+        index_columns=response.index_columns,
+    )
 
 
 _UNRECORDED_CAUSES: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_another"})

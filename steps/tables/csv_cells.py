@@ -75,7 +75,7 @@ _RAW_CELLS_KEY: Final = b"comity: cells of a CSV file"
 """The metadata key that marks a table whose strings are the raw cells of a CSV file. Its value lists the quoted
 columns.
 """
-_PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
+PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
 _SCAN_BLOCK_BYTES: Final = 16 * 1_048_576
 """The number of bytes to scan for quotes at a time."""
@@ -147,7 +147,7 @@ def iter_csv_batches(file: Any, schema: Any) -> Iterator[Any]:
     convert_options = arrow_csv.ConvertOptions(
         column_types=schema, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
     )
-    for number, batch in enumerate(arrow_csv.open_csv(file, read_options, _PARSE_OPTIONS, convert_options)):
+    for number, batch in enumerate(arrow_csv.open_csv(file, read_options, PARSE_OPTIONS, convert_options)):
         # Skip the header, which is the first row.
         yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
@@ -163,7 +163,7 @@ def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_opti
         # For a file that fits in one block, threads cost more than they save.
         threads = len(data) > BLOCK_BYTES
         read_options = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
-        return arrow_csv.read_csv(_strip_header(data), read_options, _PARSE_OPTIONS, convert_options)
+        return arrow_csv.read_csv(_strip_header(data), read_options, PARSE_OPTIONS, convert_options)
 
     try:
         return parse(BLOCK_BYTES)
@@ -247,7 +247,7 @@ def _strip_header(data: bytes) -> Any:
     data = data.lstrip(b"\r\n")
     if not data.endswith((b"\n", b"\r")):
         data += b"\n"
-    rows = pa.py_buffer(data).slice(_measure_header_length(data))
+    rows = pa.py_buffer(data).slice(measure_header_length(data))
     # Arrow accepts a file with one blank line, but not an empty file.
     return rows if rows.size else pa.py_buffer(b"\n")
 
@@ -289,14 +289,14 @@ def _has_non_numeric_text(column: Any) -> bool:
     return not any(pc.all(pc.or_(kind, absent), min_count=0).as_py() for kind in (numbers, booleans))
 
 
-def _measure_header_length(data: bytes) -> int:
+def measure_header_length(data: bytes) -> int:
     """Return the length of a CSV file's header in bytes, including its line ending."""
     return next(cell.end() for cell in _CELL.finditer(data) if cell[2] != b",")
 
 
 def _is_header_fully_quoted(data: bytes) -> bool:
     """Check whether every column name is quoted. Programs that quote all names, such as R, also quote all text."""
-    end = _measure_header_length(data)
+    end = measure_header_length(data)
     names = takewhile(lambda cell: cell.start() < end, _CELL.finditer(data))
     return all(name[1] is not None for name in names)
 

@@ -57,10 +57,10 @@ class OpenFile:
 
 
 class FileView(io.RawIOBase):
-    """A binary stream over an `OpenFile` that has its own read position."""
+    """A binary stream over an `OpenFile` that has its own read position, and ends after `size` bytes."""
 
-    def __init__(self, file: OpenFile) -> None:
-        self._file = file
+    def __init__(self, file: OpenFile, size: int | None = None) -> None:
+        self._file, self._size = file, file.size if size is None else size
         self._position = 0
 
     def readable(self) -> bool:
@@ -73,7 +73,7 @@ class FileView(io.RawIOBase):
         return self._position
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        starts = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size}
+        starts = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size}
         self._position = starts[whence] + offset
         return self._position
 
@@ -83,9 +83,8 @@ class FileView(io.RawIOBase):
         Raises:
             OSError: if the file was modified after it was opened, and so is no longer the file that was verified.
         """
-        data = os.pread(
-            self._file.handle, self._file.size - self._position if size < 0 else size, self._position
-        )
+        remaining = max(0, self._size - self._position)
+        data = os.pread(self._file.handle, remaining if size < 0 else min(size, remaining), self._position)
         if not self._file.is_unchanged:
             raise OSError("the file was modified while it was being read")
         self._position += len(data)

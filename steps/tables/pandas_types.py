@@ -50,6 +50,10 @@ TABLE_KIND_KEY: Final = b"comity.table"
 """The metadata key that stores the table class that a step returned, if it isn't a pandas DataFrame."""
 _ARROW_COLUMNS_KEY: Final = b"comity.arrow_columns"
 """The metadata key that lists, as JSON, the columns that had an `ArrowDtype` in pandas."""
+STORED_METADATA_KEYS: Final = frozenset(
+    {b"pandas", TABLE_KIND_KEY, _ARROW_COLUMNS_KEY, TYPE_MARKERS_KEY, LAYOUT_KEY, TYPE_HINTS_KEY}
+)
+"""All of the metadata keys that Comity writes to a Parquet file."""
 
 ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
 """The errors that Arrow and pandas raise when a conversion fails. Their messages contain data values, so they are never

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -169,6 +170,28 @@ def apply_type_hints(table: Any) -> Any:
                 column = _restore_column(table.column(position), hints[field.name])
                 table = table.set_column(position, field.with_type(column.type), column)
     return table.replace_schema_metadata(metadata)
+
+
+def has_unused_hints(schema: Any, read_batches: Callable[[list[str]], Iterable[Any]]) -> bool:
+    """Check whether a file's type hints mention a column that it lacks, or a category that none of its rows uses."""
+    metadata: dict[bytes, bytes] = schema.metadata or {}
+    for name, hint in msgspec.json.decode(
+        metadata.get(TYPE_HINTS_KEY, b"{}"), type=dict[str, _TypeHint]
+    ).items():
+        if name not in schema.names:
+            return True
+        unused, batches = [set(texts) - {None} for texts in hint.categories], iter(read_batches([name]))
+        while any(unused):
+            if (batch := next(batches, None)) is None:
+                return True
+            column = _restore_column(batch[name], _TypeHint(hint.in_seconds))
+            for texts, part in zip(
+                unused, split_into_primitives(pa.concat_arrays(column.chunks)), strict=True
+            ):
+                # Integer bounds of intervals are stored as floats.
+                values = part.cast(pa.int64()) if hint.has_integer_ends else part
+                texts.difference_update(pc.unique(values.cast(pa.string())).to_pylist())
+    return False
 
 
 def _restore_column(column: Any, hint: _TypeHint) -> Any:

@@ -25,20 +25,26 @@ def upload(generation=1, start=bytes(32)):
     return Upload(ASSET, "", generation, start)
 
 
+def send(files, upload, offset, data, digest=""):
+    files.write_chunk(upload, offset, data)
+    if digest:
+        files.publish_file(files.verify_upload(upload, digest, salted=False))
+
+
 def names(files):
     return sorted(path.name for path in files.get_folder(ASSET, "").iterdir())
 
 
 def test_upload_parts_are_idempotent_and_gap_or_wrong_digest_is_rejected(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 2 * len(DATA))
-    for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), *[(4, DATA[4:], DIGEST)] * 2):
-        files.write_chunk(upload(), offset, part, digest)
+    for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), (4, DATA[4:], DIGEST)):
+        send(files, upload(), offset, part, digest)
     assert (files.get_folder(ASSET, "") / f"1-{DIGEST}").read_bytes() == DATA
     with pytest.raises(RequestRefusedError, match="earlier parts of the upload are missing"):
-        files.write_chunk(upload(2), 4, DATA[4:], DIGEST)
+        send(files, upload(2), 4, DATA[4:], DIGEST)
     with pytest.raises(RequestRefusedError, match="digest doesn't match"):
-        files.write_chunk(upload(2), 0, DATA[::-1], DIGEST)
-    files.write_chunk(upload(2), 0, DATA, DIGEST)
+        send(files, upload(2), 0, DATA[::-1], DIGEST)
+    send(files, upload(2), 0, DATA, DIGEST)
     assert names(files) == [f"1-{DIGEST}", f"2-{DIGEST}"]
 
 
@@ -47,16 +53,16 @@ def test_sealed_upload_requires_seal_from_its_own_start_record(tmp_path):
     heading = SealedFileHeader(ASSET, bytes(8) + derive_seal_salt(bytes(32), ""))
     sealed = heading.to_bytes() + b"ciphertext" + SEALED_FOOTER.pack(bytes.fromhex(DIGEST), len(DATA))
     with pytest.raises(RequestRefusedError, match="digest doesn't match"):
-        files.write_chunk(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
-    files.write_chunk(upload(), 0, sealed, DIGEST)
+        send(files, upload(start=b"\x01" * 32), 0, sealed, DIGEST)
+    send(files, upload(), 0, sealed, DIGEST)
     assert names(files) == [f"1-{DIGEST}.sealed"]
 
 
 def test_unrecorded_file_is_replaced_by_retry_and_deleted_after_a_day(tmp_path):
     files = SharedFileStore(tmp_path / "shared", len(DATA))
-    files.write_chunk(upload(start=b"\x01" * 32), 0, DATA)
+    send(files, upload(start=b"\x01" * 32), 0, DATA)
     files = SharedFileStore(tmp_path / "shared", len(DATA))
-    files.write_chunk(upload(), 0, DATA, DIGEST)
+    send(files, upload(), 0, DATA, DIGEST)
     wanted = RetainedFiles(files.get_folder(ASSET, ""))
     files.prune_partition(wanted)
     (path,) = wanted.folder.iterdir()

@@ -443,8 +443,8 @@ class MemoryStore:
             None,
         )
 
-    def find_all(self, row_type: type, key: object, *, last: int = -1) -> list[Any]:
-        newest = {astuple(row)[1]: row for row in self._list_table_rows(row_type, key)}
+    def find_all(self, row_type: type, *key: object, last: int = -1) -> list[Any]:
+        newest = {astuple(row)[len(key)]: row for row in self._list_table_rows(row_type, *key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
     def find_worst_inspection(self, *_: object) -> None:

@@ -137,6 +137,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
         yield "  which partners may still fetch."
     else:
         yield "  Sharing starts with the next version. Materialize the asset to create one."
+    yield from (f"  {line}" for line in _format_file_checks(state))
     if state.is_restricted:
         yield (
             "  Recipients need your consent to pass this data on to other members. Enforcement relies on"
@@ -149,6 +150,15 @@ def _format_share(state: ShareState) -> Iterator[str]:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."
         yield from (f"    Missing: {_add_coalition_option(message, state)}" for message in recipient.missing)
         yield from (f"    Warning: {warning}" for warning in recipient.warnings)
+
+
+def _format_file_checks(state: ShareState) -> Iterator[str]:
+    from comity.node.messages.stored_data import describe_share_check
+
+    if state.check:
+        yield describe_share_check(state.check)
+    if state.unchecked_files:
+        yield f"Files that lack the node's check: {state.unchecked_files:,}. For advice, run `comity node doctor`."
 
 
 def _add_coalition_option(message: str, state: ShareState) -> str:

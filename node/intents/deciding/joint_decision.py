@@ -273,13 +273,13 @@ def intersect_permitted_outputs(
             # of both.
             claims = tuple(id(part.columns) for part in parts)
             if claims not in cache:
-                cache[claims] = _intersect_output_permissions(parts)
+                cache[claims] = intersect_output_permissions(parts)
             if (output := cache[claims]) is not None:
                 intersection[output_key] = replace(output, partition=output_key[1])
     return intersection
 
 
-def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
+def intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
     """Intersect what several coalitions permit for one output, or return `None` if no column remains."""
     # Prefer the spelling from a definition, because definitions match names exactly while allowlists are
     # case-insensitive.

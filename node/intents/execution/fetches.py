@@ -64,7 +64,15 @@ def authorize_file_download(
             break
         versions.append(version)
         sizes.append(size)
-    fetch = AccessRequest("fetch", core, [(core, version) for version in versions], [active_permit], member)
+    fetch = AccessRequest(
+        "fetch",
+        core,
+        [(core, version) for version in versions],
+        [active_permit],
+        member,
+        # A missing file gets its own error.
+        requires_full_check=files.requires_full_check and first_size is not None,
+    )
     grant = permitted_reads.authorize_reader(fetch)
     if first_size is None:
         raise _build_missing_file_error(core, first, member)

@@ -39,6 +39,7 @@ from comity.node.client.step_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.file_checks import find_marker, find_mismatch
 from comity.node.derived_state.permit_use import (
     get_committed_partitions,
     require_version_slot_free,
@@ -59,6 +60,7 @@ from comity.node.intents.execution.verifications import sign_verification
 from comity.node.intents.execution.workload_observations import sign_workload_observations
 from comity.node.messages.coded_reasons import convert_reason_to_cause
 from comity.node.messages.validation_errors import describe_validation_error
+from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.store.rows import WithheldRow
 from comity.protocol.bodies.execution import (
     Content,
@@ -103,6 +105,7 @@ def record_materialization(
     *,
     is_retry: bool = False,
     workload: Workload | None = None,
+    files: SharedFileStore | None = None,
 ) -> MaterializationResponse:
     """Record a step's output as a committed version, and return the signed records to store next to the data.
 
@@ -117,6 +120,7 @@ def record_materialization(
         is_retry: Whether the request may have been handled before. If a version was already recorded for the same
             attempt, the existing record is returned.
         workload: The workload that sent the request, if a workload did. It is recorded only for new versions.
+        files: For a shared asset, the uploaded files, which the new records must not contradict.
 
     Raises:
         `RequestRefusedError`: `form_invalid` or `salt_needed`. Errors from `_select_recordable_versions` and
@@ -147,6 +151,8 @@ def record_materialization(
         coalition: outputs[0] for coalition, outputs in counterpart_requests.items()
     }
     _require_salted_digests(first_requests, requests, is_retry=is_retry)
+    if files is not None:
+        _require_matching_files(first, files, requests, is_retry=is_retry)
     counts = (
         _count_recordable_versions(coalition, outputs, is_retry=is_retry)
         for coalition, outputs in counterpart_requests.items()
@@ -160,6 +166,17 @@ def record_materialization(
             recorded = _record_in_coalition(coalition, remaining, workload, is_retry=is_retry)
             del remaining[: len(recorded)]
     return replace(responses[0], also=responses[1:])
+
+
+def _require_matching_files(
+    core: CoalitionCore, files: SharedFileStore, requests: Sequence[MaterializationRequest], *, is_retry: bool
+) -> None:
+    for candidate in _select_recordable_versions(core, requests, is_retry=is_retry):
+        body = _build_record_body(core, candidate)[0]
+        marker = find_marker(core, body) if files.get_version_path(body).exists() else None
+        if marker and (mismatch := find_mismatch(marker, body, [body.start])) and mismatch.is_false:
+            text = f"The file for this version of {body.asset} {mismatch.text}."
+            raise RequestRefusedError("share_check_failed", text, hint="Run the step again.")
 
 
 def _require_matching_seal(request: MaterializationRequest) -> None:
@@ -255,8 +272,34 @@ def _find_counterpart_starts(
             " begins work on an output.",
             404,
         )
+    return _list_matching_starts(core, intent, first_start.body)
+
+
+def list_starts_across_coalitions(
+    core: CoalitionCore, start: VerifiedRecord[Start], partition: str
+) -> list[tuple[CoalitionCore, VerifiedRecord[Start]]]:
+    """Return the start record under which a partition would be recorded in each coalition that decides on it."""
+    starts = [(core, start)]
+    for coalition, intent in find_intents_for_output(
+        list_linked_intents(core, start.body.intent), start.body.asset
+    ):
+        if coalition is not core:
+            matching = [
+                each
+                for each in _list_matching_starts(coalition, intent, start.body)
+                if each.body.covers(partition)
+            ]
+            if not matching:
+                raise RequestRefusedError(
+                    "start_unknown", f"The step has no start record in {coalition.name}."
+                )
+            starts.append((coalition, matching[0]))
+    return starts
+
+
+def _list_matching_starts(core: CoalitionCore, intent: bytes, other: Start) -> list[VerifiedRecord[Start]]:
     starts = filter_by_body_type(Start, reversed(list_intent_execution_records(core, intent)))
-    asset_and_run = (first_start.body.asset, first_start.body.run.run)
+    asset_and_run = (other.asset, other.run.run)
     return [start for start in starts if (start.body.asset, start.body.run.run) == asset_and_run]
 
 
@@ -658,6 +701,35 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
             hardware-attested process hasn't signed the version. `older_rows_classed` means that rows from earlier runs
             would lose a data class.
     """
+    body, permitted = _build_record_body(core, candidate)
+    request, permit, claim = candidate.request, candidate.work.permit, permitted.claim
+    if outcome == "promoted":
+        require_version_within_permit(body, permitted)
+        body = _add_withheld_columns(core, body, permitted, request.columns_withheld)
+        _require_classes_preserved(core, body, permitted, request.older_columns)
+    if (exceeded := find_limit_violation(body, core.record_set.edition)) is not None:
+        message = (
+            f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
+            f" maximum is {exceeded.limit}."
+        )
+        raise RequestRefusedError("actuation_unwritable", message, 422)
+    try:
+        return core.identity.signing_identity.create_record(
+            "actuation",
+            body,
+            core.clock.now(),
+            subject=(permit.id,),
+            outcome=outcome,
+            realm=claim.state.realm,
+            governance=compute_output_state(claim),
+        )
+    except (LocalProtocolError, DecodeError) as exc:
+        raise RequestRefusedError("actuation_unwritable", describe_validation_error(exc, body), 422) from exc
+
+
+def _build_record_body(
+    core: CoalitionCore, candidate: _PendingVersion
+) -> tuple[MaterializationRecord, PermittedPartition]:
     request, (asset, started, permit, intent) = candidate.request, candidate.work
     permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, request.partition), None)
     if permitted is None:
@@ -702,28 +774,7 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
         # An attested process signs only the content, so readers must not receive any other file under its trust tier.
         shared = SharedFile(parse_hex_id(request.shared_digest, "shared_digest"), request.shared_size)
         body = msgspec.structs.replace(body, shared=shared)
-    if outcome == "promoted":
-        require_version_within_permit(body, permitted)
-        body = _add_withheld_columns(core, body, permitted, request.columns_withheld)
-        _require_classes_preserved(core, body, permitted, request.older_columns)
-    if (exceeded := find_limit_violation(body, core.record_set.edition)) is not None:
-        message = (
-            f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
-            f" maximum is {exceeded.limit}."
-        )
-        raise RequestRefusedError("actuation_unwritable", message, 422)
-    try:
-        return core.identity.signing_identity.create_record(
-            "actuation",
-            body,
-            core.clock.now(),
-            subject=(permit.id,),
-            outcome=outcome,
-            realm=claim.state.realm,
-            governance=compute_output_state(claim),
-        )
-    except (LocalProtocolError, DecodeError) as exc:
-        raise RequestRefusedError("actuation_unwritable", describe_validation_error(exc, body), 422) from exc
+    return body, permitted
 
 
 def _add_withheld_columns(

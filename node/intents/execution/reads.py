@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Literal
 
+from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes
 from comity.node.access_checks.authorization import (
     AccessDeniedError,
@@ -44,6 +45,7 @@ from comity.node.intents.execution.sidecars import build_sidecar, import_sidecar
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import DecodeError
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -252,7 +254,22 @@ def _compare_with_record(
         rows=content.rows if has_counted_rows else None,
         bound=request.fetched or content.bound_by != "nothing",
         sidecar=build_sidecar(core, expected, own=True) if needs_sidecar else "",
+        columns=list(map(unescape_column_name, content.columns))
+        if version.member != core.identity.member
+        else [],
+        index_columns=_list_permitted_columns(core, version.body)
+        if request.fetched and version.body.shared
+        else [],
     )
+
+
+def _list_permitted_columns(core: CoalitionCore, version: MaterializationRecord) -> list[str] | None:
+    """Return the columns that a version's permit lists, or `None` if it allows every name."""
+    permitted = find_permitted_partition(version, core.record_set.get)
+    if permitted is None:
+        return []
+    names = list(map(unescape_column_name, permitted.list_allowed_columns()))
+    return names if names or permitted.get_withheld_keys() else None
 
 
 def _explain_mismatch(

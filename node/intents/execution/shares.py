@@ -33,6 +33,7 @@ from comity.node.client.share_schemas import Share, ShareRequest
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
+from comity.node.derived_state.file_checks import explain_unserved_file
 from comity.node.derived_state.results import (
     PENDING_VERSIONS_MAX,
     VersionRecord,
@@ -303,6 +304,11 @@ def offer_new_versions(
         ]
         if shared and not files.get_version_path(version.body).exists():
             causes.append(build_missing_file_cause(version.body))
+            continue
+        if shared and (
+            text := explain_unserved_file(core, version, requires_full_check=files.requires_full_check)
+        ):
+            causes.append(CodedReason("share_check_failed", message=text))
             continue
         for coalition, counterpart in shared:
             for member in _list_recipients(coalition, counterpart.body.asset):

@@ -17,6 +17,7 @@ from comity.protocol.exchange.sealing import (
     SEALED_FOOTER,
     SEALED_HEADER_BYTES_MAX,
     SealedFileHeader,
+    compute_salted_digest,
     parse_sealed_header,
 )
 from comity.steps.storage.disk.large_files import (
@@ -71,15 +72,21 @@ class SealedFile:
             `ConfigError`: if `import_crypto_module` can't provide the cipher.
         """
         require_sealable_size(self.path, self.size)
+        plaintext = io.BytesIO()
+        salt = self.decrypt_into(plaintext, key)
+        return InMemoryFile(self.path, plaintext.getvalue(), self.digest, salt)
+
+    def decrypt_into(self, sink: BinaryIO, key: bytes) -> bytes:
+        """Stream the plaintext to `sink`, and return its salt. If this raises, whatever was written is unverified."""
         heading, end = self.heading.to_bytes(), _get_size(self.source) - SEALED_FOOTER.size
         chunks = (
             _read_range(self.source, at, min(CHUNK_BYTES, end - at))
             for at in range(len(heading), end, CHUNK_BYTES)
         )
-        plaintext = decrypt_chunks(self.path, chunks, key, heading, self.size)
-        if (plaintext.digest, plaintext.size) != (self.digest, self.size):
+        digest, size, salt = _stream_plaintext(self.path, chunks, sink, key, heading, self.size)
+        if (compute_salted_digest(digest, salt), size) != (self.digest, self.size):
             raise _build_corruption_error(self.path)
-        return plaintext
+        return salt
 
 
 def decrypt_chunks(
@@ -90,9 +97,18 @@ def decrypt_chunks(
     The first `size` decrypted bytes are the file's content. Any bytes after them are the salt that was used to compute
     the content's digest. Raises the same errors as `SealedFile.decrypt`.
     """
+    plaintext = io.BytesIO()
+    digest, _, salt = _stream_plaintext(path, chunks, plaintext, key, context, size)
+    return apply_salt(InMemoryFile(path, plaintext.getvalue(), digest), salt)
+
+
+def _stream_plaintext(
+    path: Path, chunks: Iterable[bytes], sink: BinaryIO, key: bytes, context: bytes, size: int
+) -> tuple[str, int, bytes]:
+    """Decrypt chunks into `sink`, and return the content's unsalted digest, its size, and its salt."""
     from cryptography.exceptions import InvalidTag
 
-    plaintext, salt = io.BytesIO(), bytearray()
+    salt = bytearray()
 
     def append_plaintext(data: bytes) -> None:
         remaining = size - hashing.tell()
@@ -103,7 +119,7 @@ def decrypt_chunks(
 
     try:
         decryptor = import_crypto_module().Cobblestone256Decryptor(key, context)
-        with HashingWriter(plaintext) as hashing:
+        with HashingWriter(sink) as hashing:
             for chunk in chunks:
                 append_plaintext(decryptor.update(chunk))
             append_plaintext(decryptor.finalize())
@@ -113,7 +129,7 @@ def decrypt_chunks(
         raise FileError(f"Cannot read {path}: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
         raise _build_corruption_error(path)
-    return apply_salt(InMemoryFile(path, plaintext.getvalue(), hashing.digest), bytes(salt))
+    return hashing.digest, hashing.tell(), bytes(salt)
 
 
 VersionFile: TypeAlias = InMemoryFile | LargeFile | SealedFile

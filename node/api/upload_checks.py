@@ -1,0 +1,173 @@
+"""Receives the files that steps upload for sharing, and has a subprocess check each one before it gets its final name.
+
+The node never parses a file itself. If the subprocess fails in any way, the upload is rejected.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from typing import Final
+from weakref import WeakValueDictionary
+
+import structlog
+import trio
+
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import FileCheckJob, JobProcess, JobProcessError, JobResult
+from comity.node.client.share_schemas import CHECK_FAILED, CheckedFile, CheckLevel
+from comity.node.client.step_schemas import PermittedOutput
+from comity.node.core.service import CoalitionService
+from comity.node.intents.execution import uploads
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.sealing_secrets import read_sealing_secret
+from comity.node.node_dir.shared_files import ReceivedFile, SharedFileStore, Upload
+from comity.protocol.errors import ConfigError
+
+CHECK_TIMEOUT_S: Final = 540.0
+"""The time allowed for a check and for those queued before it. A step waits slightly longer for the response."""
+IDLE_TIMEOUT_S: Final = 60.0
+"""How long the subprocess is kept for the next upload, because starting it takes longer than most checks."""
+_ENVIRONMENT: Final = {
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+    "ARROW_DEFAULT_MEMORY_POOL": "system",
+}
+"""Settings that keep the subprocess on one core, and keep Arrow from reserving memory that it doesn't use."""
+_HINTS: Final = {
+    CHECK_FAILED: "Check the node's log and its memory limit. If the file is very large, partition the asset.",
+    "personal_kept": (
+        "Remove or mask those values. The node ignores a policy's `harmless` list, so if they are harmless, its"
+        " operator must add them to `shares_harmless` in node.toml and restart the node."
+    ),
+}
+
+log = structlog.get_logger("comity.node")
+
+
+class UploadReceiver:
+    """Stores and checks uploads for all of a node's coalitions. One file is checked at a time, to bound memory."""
+
+    def __init__(self, files: SharedFileStore, home: NodeDirectory, config: Config) -> None:
+        self._files, self._home, self._harmless = files, home, config.shares_harmless
+        command = [sys.executable, "-P", "-m", "comity.steps.share_checks"]
+        self._process, self._process_lock = JobProcess(command, os.environ | _ENVIRONMENT), trio.Lock()
+        self._upload_locks = WeakValueDictionary[Upload, trio.Lock]()
+        self._last_used_at = 0.0
+
+    async def run(self) -> None:
+        """Stop the subprocess whenever it is idle, and when the node stops."""
+        try:
+            while True:
+                await trio.sleep(IDLE_TIMEOUT_S / 2)
+                if (
+                    not self._process_lock.locked()
+                    and trio.current_time() > self._last_used_at + IDLE_TIMEOUT_S
+                ):
+                    self._process.close()
+        finally:
+            self._process.kill() if self._process_lock.locked() else self._process.close()
+
+    async def receive_part(
+        self,
+        service: CoalitionService,
+        upload: Upload,
+        offset: int,
+        data: bytes,
+        digest: str,
+        *,
+        salted: bool,
+    ) -> bool:
+        """Store part of a file, and check the file if `digest` marks its last part. Return whether it was kept.
+
+        Raises:
+            `RequestRefusedError`: if the file can't be stored or checked, or violates its permit.
+        """
+        files, self._last_used_at = self._files, trio.current_time()
+        # Otherwise, another request could change the file between its check and its renaming.
+        lock = self._upload_locks.setdefault(upload, trio.Lock())
+        async with lock:
+            if not digest:
+                await trio.to_thread.run_sync(files.write_chunk, upload, offset, data)
+                if not offset:
+                    await self._start_process_early(service, upload)
+                return True
+            try:
+                is_kept = await service.call(uploads.is_upload_complete, service.core, files, upload, digest)
+                if not is_kept:
+                    await trio.to_thread.run_sync(files.write_chunk, upload, offset, data)
+                    received = await trio.to_thread.run_sync(
+                        partial(files.verify_upload, upload, digest, salted=salted)
+                    )
+                    level, checked = await self._check_file(service, received)
+                    is_kept = await service.call(
+                        uploads.accept_upload, service.core, files, received, level, checked
+                    )
+            except RequestRefusedError as exc:
+                log.warning("upload_rejected", asset=upload.asset, code=exc.code)
+                await trio.to_thread.run_sync(files.discard_upload, upload)
+                raise
+            await trio.to_thread.run_sync(files.discard_upload, upload)
+            return is_kept
+
+    async def _find_permit_to_check(
+        self, service: CoalitionService, upload: Upload
+    ) -> PermittedOutput | None:
+        permitted = await service.call(uploads.build_upload_permit, service.core, upload, self._harmless)
+        return permitted if permitted.columns or permitted.obligations or not permitted.all_columns else None
+
+    async def _start_process_early(self, service: CoalitionService, upload: Upload) -> None:
+        """Let the subprocess import its libraries while the rest of a large file arrives."""
+        if (
+            await self._find_permit_to_check(service, upload)
+            and self._files.can_check
+            and not self._process_lock.locked()
+        ):
+            async with self._process_lock:
+                # The check itself reports a failure to start.
+                with suppress(OSError):
+                    await trio.to_thread.run_sync(self._process.start)
+
+    async def _check_file(
+        self, service: CoalitionService, received: ReceivedFile
+    ) -> tuple[CheckLevel, CheckedFile | None]:
+        is_full, header = self._files.requires_full_check, received.header
+        if (permitted := await self._find_permit_to_check(service, received.upload)) is None:
+            return "not_needed", None
+        if not self._files.can_check:
+            if not is_full:
+                return "none", None
+            hint = "Install `comity[tables]` in the node's environment, and restart the node."
+            raise RequestRefusedError("share_check_failed", "The node lacks the `tables` extra.", hint=hint)
+        try:
+            key = header.derive_key(read_sealing_secret(self._home, header.secret_id)) if header else b""
+        except ConfigError:
+            raise RequestRefusedError("transfer_broken", "The file is sealed with an unknown key.") from None
+        job = FileCheckJob(str(received.path.absolute()), permitted, is_full, received.is_salted, key)
+        result = await self._run_job(job)
+        if result.checked is None:
+            raise RequestRefusedError(result.code, result.message, hint=_HINTS.get(result.code, ""))
+        return "full" if is_full else "basic", result.checked
+
+    async def _run_job(self, job: FileCheckJob) -> JobResult:
+        deadline = trio.current_time() + CHECK_TIMEOUT_S
+        async with self._process_lock:
+            try:
+                timeout_s = deadline - trio.current_time()
+                return await trio.to_thread.run_sync(self._process.run_job, job, timeout_s, _is_canceled)
+            except JobProcessError as exc:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                return JobResult(CHECK_FAILED, f"The node could not check the file, because {exc}.")
+            finally:
+                self._last_used_at = trio.current_time()
+
+
+def _is_canceled() -> bool:
+    try:
+        trio.from_thread.check_cancelled()
+    except trio.Cancelled:
+        return True
+    return False

@@ -1,0 +1,99 @@
+"""Determines what an uploaded file must comply with, and saves the result of its check. This runs on the worker thread.
+
+Spec: docs/spec/sharing.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from comity.attestation.evaluation.claims import iter_permitted_partitions
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.share_schemas import CheckedFile, CheckLevel
+from comity.node.client.step_schemas import PermittedOutput
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.step_responses import build_outputs_from_claims
+from comity.node.intents.deciding.joint_decision import intersect_output_permissions
+from comity.node.intents.execution.materializations import list_starts_across_coalitions
+from comity.node.intents.execution.shares import authorize_upload, require_own_start_record
+from comity.node.node_dir.shared_files import ReceivedFile, SharedFileStore, Upload
+from comity.node.store.state_rows import FileCheckRow
+from comity.protocol.bodies.execution import Intent, Permit, Start
+
+
+def build_upload_permit(core: CoalitionCore, upload: Upload, harmless: Iterable[str]) -> PermittedOutput:
+    """Combine what each of a step's coalitions permits for an upload, using only the node's own records and settings.
+
+    Raises:
+        `RequestRefusedError`: `not_permitted`, `start_unknown`, or `governance_missing`.
+    """
+    starts = list_starts_across_coalitions(*require_own_start_record(core, upload.start), upload.partition)
+    parts = [_build_permitted_output(coalition, start.body, upload.partition) for coalition, start in starts]
+    permitted = parts[0] if len(parts) == 1 else intersect_output_permissions(parts)
+    if permitted is None:
+        raise RequestRefusedError(
+            "not_permitted", f"The permits for {upload.asset} have no column in common."
+        )
+    return replace(permitted, export=permitted.export and replace(permitted.export, harmless=list(harmless)))
+
+
+def _build_permitted_output(core: CoalitionCore, start: Start, partition: str) -> PermittedOutput:
+    intent, permit = core.record_set.get(start.intent, Intent), core.record_set.get(start.permit, Permit)
+    for permitted in (
+        iter_permitted_partitions(intent.body, permit.body, start.asset, partition)
+        if intent and permit
+        else ()
+    ):
+        # A claim has the same terms for all of its partitions, of which there may be thousands.
+        first = permitted.claim.extent.items[0][0]
+        extent = msgspec.structs.replace(permitted.claim.extent, items=((first, first),))
+        claim = msgspec.structs.replace(permitted.claim, extent=extent)
+        (output,) = build_outputs_from_claims(permitted.intent, [claim], require_governance(core))
+        return replace(output, partition=partition)
+    raise RequestRefusedError("not_permitted", f"The permit does not cover {start.asset}.")
+
+
+def is_upload_complete(core: CoalitionCore, files: SharedFileStore, upload: Upload, digest: str) -> bool:
+    """Check whether this attempt has already uploaded the file, as it has if a request is being retried."""
+
+    def is_complete(path: Path) -> bool:
+        marker = core.coalitions.first.store.find(FileCheckRow, upload.asset, upload.partition, path.name)
+        return marker is not None and marker.start == upload.start and path.exists()
+
+    return any(is_complete(files.get_final_path(upload, digest, is_sealed=each)) for each in (False, True))
+
+
+def accept_upload(
+    core: CoalitionCore,
+    files: SharedFileStore,
+    received: ReceivedFile,
+    level: CheckLevel,
+    checked: CheckedFile | None,
+) -> bool:
+    """Save a received file's marker and then give the file its final name. Return false if it is no longer wanted.
+
+    Raises:
+        `RequestRefusedError`: `slot_taken` if the version was recorded during the check, or an error from the disk.
+    """
+    upload, store = received.upload, core.coalitions.first.store
+    if authorize_upload(*require_own_start_record(core, upload.start), upload.partition) is None:
+        return False
+    # After a crash, a marker must never describe another attempt's file, and a new file must never lack its marker.
+    files.delete_earlier_attempt(received)
+    description = msgspec.json.encode(checked) if checked else b""
+    with store.open_batch(durable=True):
+        for marker in store.find_all(FileCheckRow, upload.asset, upload.partition):
+            if not received.final_path.with_name(marker.name).exists():
+                store.delete(FileCheckRow, marker.asset, marker.partition, marker.name)
+        store.save(
+            FileCheckRow(
+                upload.asset, upload.partition, received.final_path.name, upload.start, level, description
+            )
+        )
+    files.publish_file(received)
+    return True
