@@ -60,6 +60,7 @@ nav:
       - Join with files: join.md
       - Change a coalition: change-coalition.md
       - Share data: share-data.md
+      - Check exports outside the pipeline: release-gate.md
       - Pooled queries: pool.md
       - Offer a table: offer.md
       - Encrypt data (sealing): sealing.md

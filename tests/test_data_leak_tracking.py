@@ -169,6 +169,10 @@ SHARING = [
     *(step for name in SHARED_VARIANTS[1:] for step in (("make", name), ("fetch", name, True))),
     ("make_as_workload", "renamed_theirs"),
     ("fetch", "renamed_theirs", True),
+    ("change_rules", CLOSED),
+    ("upload_directly",),
+    ("make", "files"),
+    ("fetch", "files", True),
     ("back_up",),
 ]
 """Each kind of store gives the node its file, under rules that withhold a column, ids and a person."""

@@ -23,6 +23,7 @@ from typing import Final
 
 from agents import update_node_config
 from benches.figures import build_metric, describe_machine, format_metrics
+from benches.share_checks import BASELINES, measure_checks
 from benches.share_links import start_delay_proxy
 from node_processes import ProcessMember, run_process_studies
 from ports import find_free_ports
@@ -52,7 +53,7 @@ ROUND_TRIP_S: Final = 0.05
 DECIDE_EVERY_S: Final = 0.25
 FIRST_RANGE_MB: Final = 2.097
 """A step receives the first byte range before its `with` block starts, so transfer rates exclude that range."""
-PARTS: Final = ("loopback", "direct", "relay", "partitions")
+PARTS: Final = ("loopback", "direct", "relay", "partitions", "checks")
 _DECISIONS: Final = itertools.count()
 Samples = defaultdict[str, list[float]]
 
@@ -218,6 +219,9 @@ def main() -> None:
     parser.add_argument("--partition-megabytes", type=float, default=0.001, help="the size of a partition")
     options, load, samples = parser.parse_args(), os.getloadavg()[0], Samples(list)
     for part in options.parts:
+        if part == "checks":
+            measure_checks(samples, options.megabytes, options.rounds)
+            continue
         with start_pair(part) as pair:
             if part == "partitions":
                 measure_partitions(
@@ -233,6 +237,7 @@ def main() -> None:
     baselines = {
         "nodes_cpu": "libp2p_cpu",
         "read": "tls",
+        **BASELINES,
         **{f"{part}_decision": f"{part}_idle" for part in PARTS},
     }
     baselines |= {f"{work}_released": f"{work}_folder" for work in ("write", "read")}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import resource
 import sys
 from contextlib import suppress
@@ -19,8 +18,7 @@ MEMORY_BYTES_MAX: Final = 2 * 1_024**3
 
 
 def _limit_resources() -> None:
-    """Leave the CPU to the node when it votes, and have the kernel stop this process first if memory runs out."""
-    os.nice(5)
+    """Limit memory, and have the kernel stop this process rather than the node if the machine runs out."""
     # A core dump would contain decrypted rows.
     for kind, limit in ((resource.RLIMIT_DATA, MEMORY_BYTES_MAX), (resource.RLIMIT_CORE, 0)):
         # macOS has no memory limit, and the node's own limit may be lower.

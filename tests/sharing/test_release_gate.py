@@ -70,7 +70,7 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
 
 
 def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
-    study = create_shared_study(here, build_policy("open"))
+    study = create_shared_study(here, build_policy("open"), check_shares="basic")
     early, wide = DirectWrite(study.north.bridge), to_parquet(GOOD.assign(email=ADDRESS))
     early.upload(wide)
     # Only the organization's own coalition closes the export.
@@ -95,7 +95,7 @@ def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
 
 
 def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless_values(here, monkeypatch):
-    study = create_shared_study(here, build_policy())
+    study = create_shared_study(here, build_policy(), check_shares="basic")
     noted = GOOD.assign(ward=ADDRESS)
     DirectWrite(study.north.bridge).upload(to_parquet(noted)).record()
     assert get_status(study) == ("basic", ["ok"])
@@ -113,7 +113,7 @@ def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless
 @pytest.mark.parametrize("top", ["", 'sealed = ["outgoing"]\n'])
 def test_reader_rejects_unrecorded_columns_from_a_node_that_cannot_check(here, monkeypatch, top):
     monkeypatch.setattr(SharedFileStore, "can_check", False)
-    study = create_shared_study(here, top + build_policy())
+    study = create_shared_study(here, top + build_policy(), check_shares="basic")
     back_up_node(study.north)
     for name in ("extra column to_parquet", "extra column to_csv", "named index to_parquet"):
         DirectWrite(study.north.bridge).upload(build_bad_files()[name][0]).record()

@@ -73,6 +73,7 @@ def create_shared_study(
     shares: bool = True,
     **settings: Any,
 ) -> SharedStudy:
+    settings.setdefault("check_shares", "required")
     study = SharedStudy(here, create_query_member(here, NORTH, **settings), here.member(INSTITUTE))
     here.create_coalition("study", [study.north, study.institute, *others], text, rules)
     if shares:

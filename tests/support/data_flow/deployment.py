@@ -114,7 +114,9 @@ class Deployment:
             )
             run_comity("node", "init", *options, self.place / member)
         self.witness = self._stack.enter_context(run_http_witness())
-        with (self.place / "clinic/node.toml").open("a") as settings:
+        path = self.place / "clinic/node.toml"
+        path.write_text('check_shares = "required"\n' + path.read_text())
+        with path.open("a") as settings:
             outside = f'key = "{self.witness.format_verifier_key()}", url = "{self.witness.url}"'
             settings.write(f"\n[witness]\npartners = true\noutside = [{{ {outside} }}]\n")
             settings.write('\n[agents]\ndata = ["../own"]\nresults = "../own"\n')

@@ -25,6 +25,7 @@ from data_flow.stores import (
     read_rows,
     read_stored_rows,
 )
+from direct_uploads import DirectWrite, get_error_code
 from file_contents import extract_searchable_text, find_paths_containing
 from older_stores import execute_sql
 from study_coalitions import wait_until_truthy
@@ -302,6 +303,13 @@ class Operations:
             self.oracle.check_no_leaks(text, self.oracle.outgoing, "the node's shared files")
             self.shared_files.add(path)
             self.done["shared file"] += "zq" in text
+
+    def upload_directly(self):
+        """Upload the unrestricted source table for a closed export, as a script that ignores Comity's client would."""
+        write = DirectWrite(NodeClient.from_directory(self.place / "clinic"), "out/files")
+        code = get_error_code(write.upload, (self.place / "own/people.parquet").read_bytes())
+        self.oracle.expect(code == "staged_column_not_permitted", "an upload is not checked", "a share", code)
+        self._check_new_shared_files()
 
     def fetch(self, name, is_current=False):  # noqa: FBT002  operations take only positional arguments
         """Fetch a shared table in a step at the institute, check its rows against the rules, and return the rows.
