@@ -29,6 +29,7 @@ class DbtProcess(ComityProcess):
         env: Mapping[str, str],
         cwd: str | Path,
         stdin: int | None = None,
+        network: str | None = None,
         **_: Any,
     ) -> None:
         self.args = list(args)
@@ -41,7 +42,14 @@ class DbtProcess(ComityProcess):
         requests, requests_writer = os.pipe() if stdin == subprocess.PIPE else (DEVNULL, None)
         program = Path(__file__).with_name("forking_dbt.py")
         super().__init__(
-            arguments, env, stdin=requests, stdout=writes, stderr=writes, folder=Path(cwd), program=program
+            arguments,
+            env,
+            stdin=requests,
+            stdout=writes,
+            stderr=writes,
+            folder=Path(cwd),
+            network=network,
+            program=program,
         )
         os.close(writes)
         if requests_writer is not None:
@@ -49,9 +57,12 @@ class DbtProcess(ComityProcess):
             self.stdin: Any = os.fdopen(requests_writer, "wb")
         self.stdout: Any = os.fdopen(reads, "rb")
 
+    def read_result(self) -> subprocess.CompletedProcess[bytes]:
+        with self:
+            output = self.stdout.read()
+            return subprocess.CompletedProcess(self.args, self.wait(), output)
+
 
 def run_dbt(args: Sequence[str], folder: Path, **variables: str) -> subprocess.CompletedProcess[bytes]:
     """Run a dbt command in `folder`, and wait for it to finish."""
-    with DbtProcess(args, env=os.environ | variables, cwd=folder) as process:
-        output = process.stdout.read()
-        return subprocess.CompletedProcess(args, process.wait(), output)
+    return DbtProcess(args, env=os.environ | variables, cwd=folder).read_result()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import hashlib
+import importlib
 import marshal
 import shutil
 import socket
@@ -76,6 +77,9 @@ if __name__ == "__main__":
     number, templates = int(sys.argv[1]), Path(mkdtemp(prefix="templates-"))
     _cache_compiled_templates(templates)
     FACTORY.load_plugin("duckdb")
+    # Governed commands import these, and pandas and sqlglot with them, once they have a model to check.
+    for module in ("comity.steps.enforcement.restriction", "comity.node.sql_tracing.tracing"):
+        importlib.import_module(module)
     # This makes dbt cache each parsed macro by its text.
     enable_test_caching()
     _warm_up_dbt()

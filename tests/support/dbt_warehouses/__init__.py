@@ -156,10 +156,14 @@ class DbtWarehouse:
         return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob(f"{QUERY_LOG}*")))
 
     def _run_dbt(self, command, cwd, env):
-        from dbt_processes import run_dbt
+        from dbt_processes import DbtProcess
 
-        run = self.run if self.prefix else run_dbt
-        return run(command, cwd, **{**_OFFLINE_VARIABLES, "DBT_PROFILES_DIR": str(cwd), **env})
+        variables = {"DBT_PROFILES_DIR": str(cwd), **env}
+        if self.adapter not in CI_ADAPTERS:
+            return self.run(command, cwd, **variables)
+        network = self.prefix[1].removeprefix("--net=") if self.prefix else None
+        inherited = self.build_environment() if network else os.environ | _OFFLINE_VARIABLES
+        return DbtProcess(command, env=inherited | variables, cwd=cwd, network=network).read_result()
 
     def _list_relations(self, schema):
         if self.adapter == "spark":
