@@ -40,8 +40,9 @@ _ENVIRONMENT: Final = {
 _HINTS: Final = {
     CHECK_FAILED: "Check the node's log and its memory limit. If the file is very large, partition the asset.",
     "personal_kept": (
-        "Remove or mask those values. The node ignores a policy's `harmless` list, so if they are harmless, its"
-        " operator must add them to `shares_harmless` in node.toml and restart the node."
+        "Remove or mask those values, or list the column under `plain` or `keep_personal` in the policy. The node"
+        " ignores the policy's `harmless` list. To exempt individual values, its operator must add them to"
+        " `shares_harmless` in node.toml and restart the node."
     ),
 }
 
@@ -102,9 +103,10 @@ class UploadReceiver:
                     received = await trio.to_thread.run_sync(
                         partial(files.verify_upload, upload, digest, salted=salted)
                     )
-                    level, checked = await self._check_file(service, received)
+                    permitted = await self._load_permit(service, upload)
+                    level, checked = await self._check_file(received, permitted)
                     is_kept = await service.call(
-                        uploads.accept_upload, service.core, files, received, level, checked
+                        uploads.accept_upload, service.core, files, received, permitted, level, checked
                     )
             except RequestRefusedError as exc:
                 log.warning("upload_rejected", asset=upload.asset, code=exc.code)
@@ -113,16 +115,13 @@ class UploadReceiver:
             await trio.to_thread.run_sync(files.discard_upload, upload)
             return is_kept
 
-    async def _find_permit_to_check(
-        self, service: CoalitionService, upload: Upload
-    ) -> PermittedOutput | None:
-        permitted = await service.call(uploads.build_upload_permit, service.core, upload, self._harmless)
-        return permitted if permitted.columns or permitted.obligations or not permitted.all_columns else None
+    async def _load_permit(self, service: CoalitionService, upload: Upload) -> PermittedOutput:
+        return await service.call(uploads.build_upload_permit, service.core, upload, self._harmless)
 
     async def _start_process_early(self, service: CoalitionService, upload: Upload) -> None:
         """Let the subprocess import its libraries while the rest of a large file arrives."""
         if (
-            await self._find_permit_to_check(service, upload)
+            _needs_check(await self._load_permit(service, upload))
             and self._files.can_check
             and not self._process_lock.locked()
         ):
@@ -132,10 +131,10 @@ class UploadReceiver:
                     await trio.to_thread.run_sync(self._process.start)
 
     async def _check_file(
-        self, service: CoalitionService, received: ReceivedFile
+        self, received: ReceivedFile, permitted: PermittedOutput
     ) -> tuple[CheckLevel, CheckedFile | None]:
         is_full, header = self._files.requires_full_check, received.header
-        if (permitted := await self._find_permit_to_check(service, received.upload)) is None:
+        if not _needs_check(permitted):
             return "not_needed", None
         if not self._files.can_check:
             if not is_full:
@@ -163,6 +162,10 @@ class UploadReceiver:
                 return JobResult(CHECK_FAILED, f"The node could not check the file, because {exc}.")
             finally:
                 self._last_used_at = trio.current_time()
+
+
+def _needs_check(permitted: PermittedOutput) -> bool:
+    return bool(permitted.columns or permitted.obligations or not permitted.all_columns)
 
 
 def _is_canceled() -> bool:

@@ -8,6 +8,7 @@ Spec: docs/spec/sharing.md.
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from typing import NamedTuple, cast
 
 import msgspec
@@ -17,12 +18,13 @@ from comity.node.client.share_schemas import CheckedFile, CheckLevel, list_unrec
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.shares import get_transfer_media_type
+from comity.node.derived_state.stricter_rules import explain_stricter_rules
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
-from comity.node.node_dir.shared_files import get_version_file_name
+from comity.node.node_dir.shared_files import SharedFileStore, get_version_file_name
 from comity.node.store.state_rows import FileCheckRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import OutcomeKind
-from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 
 class Mismatch(NamedTuple):
@@ -49,31 +51,61 @@ def find_mismatch(
     if (file.media_type, file.size) != (get_transfer_media_type(version), (version.shared or content).size):
         return Mismatch("has another format or size than its record states")
     recorded = list(map(unescape_column_name, content.columns))
-    if version.shared is None and recorded:
-        is_same = (file.rows, set(map(str.casefold, file.columns))) == (
-            content.rows,
-            set(map(str.casefold, recorded)),
-        )
-        return None if is_same else Mismatch("has other columns or another row count than its record states")
+    if content.rows != file.rows and (recorded or content.rows):
+        return Mismatch("has another row count than its record states")
+    is_stored_file = version.shared is None or version.shared.digest == content.digest
+    if (
+        is_stored_file
+        and recorded
+        and set(map(str.casefold, file.columns)) != set(map(str.casefold, recorded))
+    ):
+        return Mismatch("has other columns than its record states")
     # The record describes a project's own store, which may rename columns or drop an index.
     if unrecorded := list_unrecorded_columns(file.columns, recorded, file.index_candidates):
         return Mismatch(f"has the column {unrecorded[0]!r}, which the stored table lacks", is_false=False)
     return None
 
 
+def is_closed_export(core: CoalitionCore, asset: str) -> bool:
+    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
+    return any(each is not None and get_export_kind(each, asset) not in (None, "open") for each in policies)
+
+
 def get_check_level(core: CoalitionCore, version: Version) -> CheckLevel:
-    marker = find_marker(core, version.body)
-    if marker is not None and marker.level != "not_needed":
-        return cast("CheckLevel", marker.level)
-    # The asset may have become a closed export since the upload.
-    for coalition in core.coalitions.list_active_cores():
-        governance = coalition.record_set.get_governance()
-        if governance is None or get_export_kind(governance, version.body.asset) not in (None, "open"):
-            return "none"
-    is_restricted = marker is None and any(
-        _is_restricted(*record) for record in list_records_across_coalitions(core, version)
+    is_closed = is_closed_export(core, version.body.asset)
+    if marker := find_marker(core, version.body):
+        return _get_marker_level(marker, is_closed=is_closed)
+    is_restricted = is_closed or any(
+        _is_restricted(*each) for each in list_records_across_coalitions(core, version)
     )
     return "none" if is_restricted else "not_needed"
+
+
+def _get_marker_level(marker: FileCheckRow, *, is_closed: bool) -> CheckLevel:
+    return "none" if is_closed and not marker.was_closed else cast("CheckLevel", marker.level)
+
+
+def count_unchecked_files(core: CoalitionCore, files: SharedFileStore, asset: str) -> int:
+    """Count the partitions whose latest file lacks the check that the node's settings call for."""
+    lacking, is_closed = (
+        ("none", "basic") if files.requires_full_check else ("none",),
+        is_closed_export(core, asset),
+    )
+    # Loading thousands of records would delay votes, so skip the versions whose uploads were all checked.
+    is_checked = dict[tuple[str, str], bool]()
+    for marker in core.coalitions.first.store.find_all(FileCheckRow, asset):
+        key = marker.partition, marker.name.partition("-")[0]
+        is_checked[key] = (
+            is_checked.get(key, True) and _get_marker_level(marker, is_closed=is_closed) not in lacking
+        )
+    heads = core.store.list_heads(asset, coalition=core.coalition)
+    doubtful = [
+        head.actuation for head in heads if not is_checked.get((head.partition, str(head.generation)))
+    ]
+    return sum(
+        files.get_version_path(version.body).exists() and get_check_level(core, version) in lacking
+        for version in core.record_set.get_all(doubtful, MaterializationRecord)
+    )
 
 
 def _is_restricted(core: CoalitionCore, version: Version) -> bool:
@@ -92,6 +124,24 @@ def explain_unserved_file(core: CoalitionCore, version: Version, *, requires_ful
         starts = {record.body.start for _, record in list_records_across_coalitions(core, version)}
         if mismatch := find_mismatch(marker, version.body, starts):
             return f"{subject} {mismatch.text}. Its step must return the table exactly as it is stored"
+        if _is_file_outdated(core, version, marker):
+            return (
+                f"{subject} has data that the current rules withhold, so its writer must materialize it again"
+            )
     if requires_full_check and get_check_level(core, version) not in ("full", "not_needed"):
         return f'{subject} was not checked with check_shares = "required", so its writer must materialize it again'
     return ""
+
+
+def _is_file_outdated(core: CoalitionCore, version: Version, marker: FileCheckRow) -> bool:
+    """Apply today's rules to a file's own columns if they differ from its record's, which other conditions cover."""
+    names = msgspec.json.decode(marker.file, type=CheckedFile).columns if marker.file else []
+    content = msgspec.structs.replace(version.body.content, columns=tuple(map(escape_column_name, names)))
+    if set(content.columns) <= set(version.body.content.columns):
+        return False
+    return any(
+        explain_stricter_rules(
+            coalition, replace(record, body=msgspec.structs.replace(record.body, content=content))
+        )
+        for coalition, record in list_records_across_coalitions(core, version)
+    )

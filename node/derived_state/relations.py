@@ -26,6 +26,7 @@ from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.record_gaps import has_record_gap
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
+from comity.node.derived_state.stricter_rules import find_outdated_columns
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.state_rows import RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
@@ -160,6 +161,8 @@ def _has_protections_of(build: RelationBuild, other: RelationBuild) -> bool:
 
 def _is_equivalent(earlier: ReplacedVersion, latest: ReplacedVersion) -> bool:
     if earlier.objections or has_record_gap(*earlier.records[0], "audit_mode"):
+        return False
+    if any(find_outdated_columns(core, record.id, None) for core, record in earlier.records):
         return False
     has_restrictions = all(restriction in earlier.restrictions for restriction in latest.restrictions)
     columns = earlier.body.content.columns

@@ -199,6 +199,7 @@ class FileCheckRow(TableRow, frozen=True):
     Attributes:
         name: the file's name, which contains its version number and digest.
         start: the ID of the start record under which the file was uploaded.
+        was_closed: whether the file's permit had the terms of a closed export.
         level: a `CheckLevel`.
         file: a `CheckedFile` as JSON, or empty if the node didn't read the file.
     """
@@ -208,6 +209,7 @@ class FileCheckRow(TableRow, frozen=True):
     partition: str
     name: str
     start: bytes
+    was_closed: int
     level: str
     file: bytes
 

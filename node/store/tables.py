@@ -217,7 +217,7 @@ CREATE TABLE version_relations (
 )""",
     11: """
 CREATE TABLE file_checks (
-    asset VARCHAR, partition VARCHAR, name VARCHAR, start BLOB, level VARCHAR, file BLOB,
+    asset VARCHAR, partition VARCHAR, name VARCHAR, start BLOB, was_closed SMALLINT, level VARCHAR, file BLOB,
     PRIMARY KEY (asset, partition, name)
 )""",
 }

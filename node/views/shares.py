@@ -30,7 +30,11 @@ from comity.node.core.heads import resolve_effective_head
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
 from comity.node.derived_state.exports import get_column_allowlist
-from comity.node.derived_state.file_checks import explain_unserved_file, get_check_level
+from comity.node.derived_state.file_checks import (
+    count_unchecked_files,
+    explain_unserved_file,
+    get_check_level,
+)
 from comity.node.derived_state.results import VersionRecord, is_copied
 from comity.node.derived_state.shares import (
     RETURN_TABLE_HINT,
@@ -133,13 +137,7 @@ def get_share_state(
 def _add_file_checks(
     core: CoalitionCore, files: SharedFileStore, state: ShareState, newest: VersionRecord | None
 ) -> ShareState:
-    sufficient = ("full", "not_needed") if files.requires_full_check else ("full", "basic", "not_needed")
-    heads = core.store.list_heads(state.asset, coalition=core.coalition)
-    versions = core.record_set.get_all([head.actuation for head in heads], MaterializationRecord)
-    unchecked = sum(
-        files.get_version_path(version.body).exists() and get_check_level(core, version) not in sufficient
-        for version in versions
-    )
+    unchecked = count_unchecked_files(core, files, state.asset)
     state = replace(state, unchecked_files=unchecked, can_check=files.can_check)
     if newest is None:
         return state

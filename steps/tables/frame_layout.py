@@ -157,12 +157,10 @@ def read_layout(schema: Any) -> FrameLayout | None:
 def list_index_candidates(schema: Any) -> list[str]:
     """Return the columns of a shared file that may have been an index, which the writer's own store may have dropped.
 
-    An empty layout means that a named index was turned into leading columns, without saying how many.
+    If the layout is missing or empty, a named index may have been turned into any number of leading columns.
     """
     layout = read_layout(schema)
-    if layout is None:
-        return []
-    return layout.index if layout.index or layout.labels else list(schema.names)
+    return layout.index if layout and (layout.index or layout.labels) else list(schema.names)
 
 
 def with_layout(table: Any, layout: FrameLayout | None) -> Any:

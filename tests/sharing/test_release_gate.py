@@ -80,7 +80,7 @@ def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
     assert get_error_code(write.record) == "share_check_failed"
 
     write.upload(to_parquet(GOOD)).upload(to_parquet(GOOD))
-    for claim in ({"columns": ["ward"]}, {"rows": 1}, {"media_type": "text/csv"}, {"size": 1}):
+    for claim in ({"columns": ["ward"]}, {"rows": 1, "columns": []}, {"media_type": "text/csv"}, {"size": 1}):
         assert get_error_code(write.record, **claim) == "share_check_failed", claim
     write.record()
     assert study.read().equals(GOOD)
@@ -88,9 +88,27 @@ def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
     # A project's own store may lack a column of the file, so the record isn't false.
     write = DirectWrite(study.north.bridge).upload(to_parquet(GOOD))
     response = write.record(
-        columns=["ward"], shared_digest=write.fields["digest"], shared_size=write.fields["size"]
+        columns=["ward"],
+        digest="11" * 32,
+        shared_digest=write.fields["digest"],
+        shared_size=write.fields["size"],
     )
     assert [cause.code for cause in response.not_shared] == ["share_check_failed"]
+    assert list_read_errors(study) == ["fetch_refused"]
+
+
+def test_earlier_permit_does_not_outlast_a_stricter_allowlist(here):
+    study = create_shared_study(here, build_policy("open"))
+    DirectWrite(study.north.bridge, columns=list(GOOD)).upload(to_parquet(GOOD.assign(ward=ADDRESS))).record()
+    write = DirectWrite(study.north.bridge)
+    here.change_policy("study", [study.north, study.institute], build_policy(f"open\nkeep = {list(GOOD)}"))
+    assert (list_read_errors(study), get_status(study)) == (["fetch_refused"], ("none", ["warning"]))
+    write.upload(to_parquet(GOOD.assign(email=ADDRESS))).record()
+    assert study.list_shared_generations() == ["1"]
+
+    DirectWrite(study.north.bridge).upload(to_parquet(GOOD)).record(columns=[], rows=0)
+    assert study.read().equals(GOOD)
+    here.change_policy("study", [study.north, study.institute], build_policy('open\nkeep = ["ward"]'))
     assert list_read_errors(study) == ["fetch_refused"]
 
 

@@ -17,6 +17,7 @@ from comity.node.client.share_schemas import CheckedFile, CheckLevel
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.file_checks import is_closed_export
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.intents.deciding.joint_decision import intersect_output_permissions
 from comity.node.intents.execution.materializations import list_starts_across_coalitions
@@ -72,6 +73,7 @@ def accept_upload(
     core: CoalitionCore,
     files: SharedFileStore,
     received: ReceivedFile,
+    permitted: PermittedOutput,
     level: CheckLevel,
     checked: CheckedFile | None,
 ) -> bool:
@@ -83,6 +85,10 @@ def accept_upload(
     upload, store = received.upload, core.coalitions.first.store
     if authorize_upload(*require_own_start_record(core, upload.start), upload.partition) is None:
         return False
+    was_closed = permitted.export is not None and permitted.export.kind != "open"
+    if not was_closed and is_closed_export(core, upload.asset):
+        # Work may finish under a permit from before the allowlist, but its result isn't for partners.
+        return False
     # After a crash, a marker must never describe another attempt's file, and a new file must never lack its marker.
     files.delete_earlier_attempt(received)
     description = msgspec.json.encode(checked) if checked else b""
@@ -92,7 +98,13 @@ def accept_upload(
                 store.delete(FileCheckRow, marker.asset, marker.partition, marker.name)
         store.save(
             FileCheckRow(
-                upload.asset, upload.partition, received.final_path.name, upload.start, level, description
+                upload.asset,
+                upload.partition,
+                received.final_path.name,
+                upload.start,
+                int(was_closed),
+                level,
+                description,
             )
         )
     files.publish_file(received)

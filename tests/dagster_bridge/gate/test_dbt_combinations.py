@@ -245,6 +245,29 @@ def test_models_meet_the_obligations_of_every_coalition(clinic):
         assert sorted(map(str.lower, home["columns_withheld"])) == ["name", "ward"]
 
 
+@pytest.mark.skipif(WAREHOUSE_VARIABLE in os.environ, reason="The warehouse makes no difference.")
+def test_models_cite_their_own_tenants_input_in_several_coalitions_and_after_a_restore(clinic, monkeypatch):
+    harness, node = clinic.harness, clinic.node
+    harness.create_coalition("home", [node], build_policy())
+    harness.create_coalition(
+        "study", [node, harness.member(INSTITUTE)], build_policy_toml({"*/out_table": MASKED})
+    )
+    target = clinic.warehouse.target("{{ env_var('TENANT', 'first') }}")
+    write_project(clinic.folder / "transform", {}, json.dumps(target))
+    versions = {}
+    for tenant in ("first", "second"):
+        monkeypatch.setenv("TENANT", tenant)
+        assert clinic.build("people") == ["people"], clinic.log
+        versions[tenant] = node.get_latest_version("people", "home")["actuation"]
+    restore_node(harness, node, back_up_node(node))
+    node.comity("node", "restore", "--confirm")
+
+    monkeypatch.setenv("TENANT", "first")
+    assert clinic.build(*EXPORTS) == EXPORTS, clinic.log
+    assert [node.get_latest_version(name, "home")["inputs"] for name in EXPORTS] == [[versions["first"]]] * 3
+    assert node.get_latest_version("out_table", "study")["rows"] == 2
+
+
 def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(clinic):
     harness, node = clinic.harness, clinic.node
     pseudonymized = 'outgoing\nkeep = ["id"]\npseudonymize = ["email"]'
