@@ -15,8 +15,14 @@ from comity.dagster_bridge.introspection.project_io_managers import (
     is_default_manager,
     list_context_partitions,
 )
-from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
+from comity.dagster_bridge.introspection.step_facts import (
+    get_asset_metadata,
+    get_step_asset_id,
+    is_reading_all_partitions,
+)
 from comity.node.client import CodedReason
+from comity.node.client.problems import format_truncated_list
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.lifecycle.errors import ReadRefused, build_input_missing_error, translate_store_errors
 from comity.steps.project_stores.stored_content import DATA
 from comity.steps.storage.interfaces import FileMissingError, describe_asset_partition
@@ -83,8 +89,9 @@ def _load_shared_asset(
     files = Files(".", partner_bytes_max=getattr(manager, "partner_bytes_max", PARTNER_BYTES_MAX))
 
     def fetch_tables() -> Iterable[tuple[str, object]]:
-        shared = step.open_shared_input(name, partitions, files.partner_bytes_max)
-        for partition in partitions:
+        remaining = _skip_stopped_partitions(step, context, name, partitions)
+        shared = step.open_shared_input(name, remaining, files.partner_bytes_max)
+        for partition in remaining:
             try:
                 yield partition, files.parse_version(step.read_input(shared, partition), partners=True)
             except FileMissingError as exc:
@@ -100,6 +107,28 @@ def _load_shared_asset(
 
     with translate_store_errors(ReadRefused, f"Cannot read {name}", step.response):
         return assemble_input_value(context, partitions, fetch_tables(), step) if partitions else None
+
+
+def _skip_stopped_partitions(
+    step: GovernedStep, context: dg.InputContext, name: str, partitions: list[str]
+) -> list[str]:
+    """Return the partitions of an input that the partner still shares, and warn about the others.
+
+    Raises:
+        `ReadRefused`: if no partition remains, or if the input needs specific partitions, such as the days of a month.
+    """
+    stopped = set(step.response.stopped_inputs.get(name, ())).intersection(partitions)
+    if not stopped:
+        return partitions
+    remaining = [partition for partition in partitions if partition not in stopped]
+    text = f"The partner has stopped sharing these partitions of {unescape_asset_names(name)}: {format_truncated_list(sorted(stopped))}."
+    allows_missing = (context.definition_metadata or {}).get(ALLOW_MISSING_PARTITIONS)
+    if remaining and (allows_missing or is_reading_all_partitions(context.step_context, context.asset_key)):
+        step.client.warn(f"{text} Reading only the remaining partitions.")
+        return remaining
+    if remaining:
+        text += f" To skip them, set {ALLOW_MISSING_PARTITIONS} in the input's metadata."
+    raise ReadRefused(text, [CodedReason("asset_not_shared", message=text)], step.response)
 
 
 def assemble_input_value(

@@ -245,6 +245,16 @@ def get_asset_metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mappi
     return layer.get(key).metadata if layer.has(key) else {}
 
 
+def is_reading_all_partitions(context: StepExecutionContext, key: dg.AssetKey) -> bool:
+    """Check whether a step depends on an input as a whole, rather than on specific partitions."""
+    graph = context.job_def.asset_layer.asset_graph
+    return all(
+        isinstance(graph.get_partition_mapping(output, key), dg.AllPartitionMapping)
+        for output in _list_output_keys(context)
+        if key in graph.get(output).parent_keys
+    )
+
+
 def _list_output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     """Return the sorted asset keys that the current op or its graph materializes in this run."""
     assets_def = context.assets_def

@@ -207,7 +207,9 @@ def fetch_latest_partner_versions(
     """
     published = _list_published_copies(exchange) if exchange is not None else None
     assets = [
-        row for row in _sync_and_fetch_assets(client, home, published) if not (row.out_of_date or row.problem)
+        row
+        for row in _sync_and_fetch_assets(client, home, published)
+        if row.is_partition_stopped or not (row.out_of_date or row.problem)
     ]
     return assets if published is None else _select_published_or_outdated(assets, published)
 
@@ -412,7 +414,7 @@ def _define_partitions(
 
 def _explain_unavailable(rows: list[PartnerAsset]) -> str:
     for row in reversed(rows):
-        if row.problem:
+        if row.problem and not row.is_partition_stopped:
             return f"partition {row.partition}: {row.problem}" if row.partition else row.problem
     return "the partner has stopped sharing it" if rows[0].is_share_stopped else ""
 

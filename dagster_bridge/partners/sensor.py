@@ -117,7 +117,9 @@ def partner_sensor(  # noqa: PLR0913  # Dagster's sensor options plus those of `
         if stopped:
             context.log.warning("Comity: No longer shared with your organization: %s", ", ".join(stopped))
         if target is None and job is None:
-            return _report_new_versions(context, [row for row in rows if row.asset in watched])
+            return _report_new_versions(
+                context, [row for row in rows if row.asset in watched and not row.is_partition_stopped]
+            )
         return _request_runs(context, sensor.job_name, _index_latest_versions(watched, rows))
 
     sensor = dg.SensorDefinition(
@@ -225,11 +227,14 @@ def _request_runs(
 
 
 def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
-    """Map each watched asset to the ID of the latest materialization record for each of its partitions."""
+    """Map each watched asset to the ID of the latest materialization record for each of its partitions.
+
+    The ID is empty if the partition is no longer shared.
+    """
     newest: dict[str, dict[str, str]] = {asset: {} for asset in watched}
     for row in rows:
         if row.asset in newest:
-            newest[row.asset][row.partition] = row.actuation
+            newest[row.asset][row.partition] = "" if row.is_partition_stopped else row.actuation
     return newest
 
 

@@ -71,8 +71,11 @@ def _find_complete_partitions(
     for partition in candidates:
         mapped = graph.get_parent_partition_keys_for_child(partition or None, parent, child)
         needed = list(mapped.partitions_subset.get_partition_keys())
-        present = [key for key in needed if key in versions]
+        present = [key for key in needed if versions.get(key)]
         is_complete = len(present) == len(needed) or _allows_missing_partitions(job, child, parent)
+        if isinstance(mapping, dg.AllPartitionMapping):
+            # Such an input skips the partitions that are no longer shared, whose version ID is empty.
+            is_complete |= versions.keys() >= set(needed)
         if is_complete and mapped.required_but_nonexistent_subset.is_empty:
             yield str(partition), present
 

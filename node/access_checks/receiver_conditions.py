@@ -85,13 +85,17 @@ def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each asset that is not shared with the receiver in the request's coalition."""
+    """Yield an unmet condition for each asset or partition that this coalition doesn't share with the receiver."""
     core = request.core
     for asset in sorted({version.body.asset for _, version in request.versions}):
         share = core.shares.get(asset)
         if request.receiver not in (share.to if share is not None else ()):
             text = f"{core.identity.member} does not share {asset} with {request.receiver}"
             yield UnmetCondition(CodedReason("asset_not_shared", message=text), core, asset)
+    for body in (version.body for _, version in request.versions):
+        if body.asset in core.shares and body.partition in core.shares[body.asset].stopped_partitions:
+            text = f"{core.identity.member} has stopped sharing partition {body.partition!r} of {body.asset}"
+            yield UnmetCondition(CodedReason("asset_not_shared", message=text), core, body.asset)
 
 
 def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:

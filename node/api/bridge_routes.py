@@ -98,6 +98,7 @@ from comity.node.intents.execution import (
     copies,
     materializations,
     out_of_date_versions,
+    partition_stops,
     reported_refusals,
     sealing_keys,
     shares,
@@ -357,9 +358,9 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
             return response
         try:
             for core in list_sharing_coalitions(at.core, asset):
-                shares.save_partitioning(
-                    core, at.with_core(core).dependencies.home, versions[0], body.partitioning
-                )
+                coalition_home = at.with_core(core).dependencies.home
+                shares.save_partitioning(core, coalition_home, versions[0], body.partitioning)
+                partition_stops.complete_resumptions(core, coalition_home, sharing.files, asset, versions)
             return replace(response, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
         except RequestRefusedError as refusal:
             # The versions are already recorded, so the step must not fail. The node rechecks them automatically.

@@ -15,6 +15,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import index_share_terms
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.published_assets import PARTNER_SLOTS_MAX
+from comity.node.derived_state.stopped_inputs import map_stopped_partitions
 from comity.node.node_dir.share_state import update_partner_shared_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
@@ -64,6 +65,7 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
         )
         truncated.update(slot.asset for slot in unfetched)
     by_asset = index_share_terms(service.core.partner_shares for service in at.service.list_all_services())
+    stopped = await at.service.call(map_stopped_partitions, at.core)
     result: list[PartnerAsset] = []
     for row in rows:
         if (row.out_of_date and not out_of_date) or (row.problem and not complete):
@@ -76,6 +78,7 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
                 is_share_stopped=row.asset in shared and terms is not None and not terms.is_shared,
                 partitioning=terms.partitioning if terms is not None and is_first else None,
                 is_truncated=row.is_truncated or row.asset in truncated,
+                is_partition_stopped=row.partition in stopped.get(row.asset, ()),
             )
         )
     return result

@@ -33,6 +33,7 @@ from comity.node.client.share_schemas import (
     WRITER_OFFLINE,
     FetchRangeRequest,
     FilePartResponse,
+    PartitionShareRequest,
     PartnerFile,
     ShareRequest,
     ShareState,
@@ -40,7 +41,7 @@ from comity.node.client.share_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
-from comity.node.intents.execution import fetches, shares
+from comity.node.intents.execution import fetches, partition_stops, shares
 from comity.node.intents.execution.permitted_reads import collect_decision_records
 from comity.node.messages.escaping import escape_invisible
 from comity.node.views import shares as share_views
@@ -67,11 +68,7 @@ operator_routes = create_role_routes("operator")
 @operator_routes.post("/shares", list[ShareState])
 async def update_share(at: NodeContextParam, request: Request, body: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
-    if request.headers.get(COALITION_HEADER):
-        contexts = [await at.select_request_coalition(request)]
-    else:
-        await at.dependencies.open_joined_coalitions()
-        contexts = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, body)))
+    contexts = await _select_share_contexts(at, request, body)
     sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, body.asset)
     for coalition_context in contexts:
         await at.service.call(
@@ -82,6 +79,28 @@ async def update_share(at: NodeContextParam, request: Request, body: ShareReques
     return build_json_response(
         [await _get_share_state(coalition_context, asset) for coalition_context in contexts]
     )
+
+
+@operator_routes.post("/shared-partitions", list[ShareState])
+async def update_shared_partitions(
+    at: NodeContextParam, request: Request, body: PartitionShareRequest
+) -> Response:
+    """Stop or resume sharing partitions of an asset, in all coalitions unless you specify one."""
+    contexts = await _select_share_contexts(at, request, ShareRequest(body.asset, stop=True))
+    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, body.asset)
+    homes = {context.core: context.dependencies.home for context in contexts}
+    await at.service.call(partition_stops.update_partitions, homes, sharing.files, body)
+    await sharing.reconcile_partitions(at.service, asset, set(body.partitions))
+    return build_json_response([await _get_share_state(context, asset) for context in contexts])
+
+
+async def _select_share_contexts(
+    at: RequestContext, request: Request, body: ShareRequest
+) -> list[RequestContext]:
+    if request.headers.get(COALITION_HEADER):
+        return [await at.select_request_coalition(request)]
+    await at.dependencies.open_joined_coalitions()
+    return list(map(at.with_core, await at.service.call(_select_share_cores, at.core, body)))
 
 
 def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> list[CoalitionCore]:

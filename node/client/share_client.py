@@ -17,6 +17,7 @@ from comity.node.client.node_errors import InvalidResponseError
 from comity.node.client.share_schemas import (
     FetchRangeRequest,
     FilePartResponse,
+    PartitionShareRequest,
     PartnerFile,
     ShareRequest,
     ShareState,
@@ -36,6 +37,11 @@ def list_shares(client: NodeClient) -> list[ShareState]:
 
 def update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
     return client._post("/v1/shares", request, list[ShareState], TRANSFER_WAIT_S)
+
+
+def update_shared_partitions(client: NodeClient, request: PartitionShareRequest) -> list[ShareState]:
+    # This has its own route, because an earlier node would ignore a new field in `ShareRequest` and stop the whole share.
+    return client._post("/v1/shared-partitions", request, list[ShareState], TRANSFER_WAIT_S)
 
 
 def upload_file_part(client: NodeClient, data: bytes, **query: str | int) -> bool:

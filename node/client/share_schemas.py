@@ -17,6 +17,9 @@ CHECK_FAILED: Final = "share_check_failed"
 
 CheckLevel: TypeAlias = Literal["full", "basic", "none", "not_needed"]
 
+StopStatus: TypeAlias = Literal["stopped", "resuming"]
+"""The status of a partition that isn't served. A `resuming` partition is served again once it has a new version."""
+
 
 @dataclass(frozen=True, slots=True)
 class Share:
@@ -30,6 +33,8 @@ class Share:
     """Whether the recipients were chosen with `--to`, so that passing the data on needs the owner's consent."""
     partitioning: Partitioning | None = None
     """The partitioning that the step reported with the latest version, or `None` if it is unknown."""
+    stopped_partitions: dict[str, StopStatus] = field(default_factory=dict[str, StopStatus])
+    """The partitions that recipients can't fetch, in the order in which they were stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +45,15 @@ class ShareRequest:
     to: list[str] = field(default_factory=list[str])
     """The recipients. If empty, all current members or, with `stop`, all recipients."""
     stop: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionShareRequest:
+    """A request to stop or resume sharing some of an asset's partitions."""
+
+    asset: str
+    partitions: list[str]
+    stop: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +100,8 @@ class ShareState:
     """The number of partitions whose latest file lacks the check that the node's settings now call for."""
     can_check: bool = False
     """Whether the node has the `tables` extra, which it needs in order to check files."""
+    stopped_partitions: dict[str, StopStatus] = field(default_factory=dict[str, StopStatus])
+    """The partitions that recipients can't fetch. Those that are `resuming` are shared from their next version on."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -458,6 +458,8 @@ class StepResponse:
     """Whether the node checks the `inputs` of a `StartRequest`. Releases before 0.7.0 ignore that field."""
     export_inputs: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of a permitted step's inputs that are this organization's exports, open or closed."""
+    stopped_inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The partitions that partners have stopped sharing, keyed by the fully qualified ID of a permitted step's input."""
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
@@ -925,6 +927,8 @@ class PartnerAsset:
     """The writer's partitioning, if known. Set only on the first row for each asset."""
     is_truncated: bool = False
     """Whether the asset has partitions that this listing omits."""
+    is_partition_stopped: bool = False
+    """Whether the writer still shares the asset, but has stopped sharing this partition."""
 
 
 # Aliases for the names in earlier releases.

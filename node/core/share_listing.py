@@ -6,13 +6,14 @@ Spec: docs/spec/sharing.md.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import accumulate, islice
 
 from comity.attestation.state_machines.releases import (
     find_copy_record_id,
     list_versions_since_last_copy,
     uses_per_version_approval,
 )
+from comity.node.client.share_schemas import Share
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -23,7 +24,7 @@ from comity.protocol.exchange.frames import (
     SharesRequestFrame,
     ShareTerms,
 )
-from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX, PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
 from comity.protocol.serialization.encoding import encode
 
 
@@ -69,9 +70,17 @@ def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[
                 is_restricted=share.is_restricted,
                 recipients=recipients if share.is_restricted else (),
                 partitioning=share.partitioning,
+                stopped_partitions=_list_reported_stops(share),
             )
         elif share.is_restricted:
             yield ShareTerms(asset, is_restricted=True)
+
+
+def _list_reported_stops(share: Share) -> tuple[str, ...]:
+    """Return as many of the most recently stopped partitions as fit in a share's terms."""
+    keys = list(islice(reversed(share.stopped_partitions), INTENT_PARTITIONS_MAX))
+    sizes = accumulate(len(key.encode()) for key in keys)
+    return tuple(key for key, size in zip(keys, sizes, strict=True) if size <= PARTITIONING_BYTES_MAX)
 
 
 def _iter_shared_partitions(

@@ -29,6 +29,14 @@ def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
     return any(member in coalition.shares[asset].to for coalition in list_sharing_coalitions(core, asset))
 
 
+def is_partition_stopped(core: CoalitionCore, asset: str, partition: str) -> bool:
+    """Check whether no coalition would serve a partition's next version, so that the node needs none of its files."""
+    return all(
+        coalition.shares[asset].stopped_partitions.get(partition) == "stopped"
+        for coalition in list_sharing_coalitions(core, asset)
+    )
+
+
 def get_latest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
     """Return a partition's highest generation (version number) in production across all coalitions, or 0 if none."""
     heads = (other.store.list_heads(asset, partition, coalition=other.coalition) for other in core.coalitions)

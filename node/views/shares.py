@@ -59,6 +59,7 @@ RECORDS_READ_MAX: Final = 1_000
 """The number of an asset's most recent fetch records to read. In contrast, `comity uses` reads all of them."""
 FETCH_MIN_VERSION: Final = (0, 5)
 SHARE_TERMS_MIN_VERSION: Final = (0, 6)
+STOPPED_PARTITIONS_MIN_VERSION: Final = (0, 7)
 
 
 def format_relay_disabled_message(member: str, relay: str) -> str:
@@ -124,6 +125,7 @@ def get_share_state(
         recipients,
         share.since,
         list(map(unescape_column_name, columns)),
+        stopped_partitions=share.stopped_partitions,
         is_closed=bool(closed),
         generation=newest.body.generation if newest is not None else 0,
         has_file=has_file,
@@ -154,6 +156,11 @@ def _check_recipient_software(core: CoalitionCore, member: str, share: Share) ->
     """
     reported = [text for node, text in core.node_versions.items() if get_member_id(node) == member]
     oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
+    if share.stopped_partitions and oldest is not None and oldest < STOPPED_PARTITIONS_MIN_VERSION:
+        yield (
+            f"{member} runs a Comity version before 0.7.0, so its steps fail on stopped partitions instead of"
+            " skipping them. Ask it to upgrade."
+        )
     if oldest is None:
         yield (
             f"{member} has not reported its Comity version since this node started. It needs at least Comity"
@@ -195,11 +202,16 @@ def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:
 
 
 def _find_latest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
-    """Return the asset's most recently recorded version in any partition.
+    """Return the asset's most recently recorded version in any partition that is still shared.
 
     If that version was rolled back, return the version that is in effect in its place.
     """
-    heads = {head.actuation: head for head in core.store.list_heads(asset, coalition=core.coalition)}
+    stopped = core.shares[asset].stopped_partitions
+    heads = {
+        head.actuation: head
+        for head in core.store.list_heads(asset, coalition=core.coalition)
+        if head.partition not in stopped
+    }
     records = sorted(core.store.get(heads), key=lambda record: record.header.at)
     head = resolve_effective_head(core.record_set, heads[records[-1].id]) if records else None
     return core.record_set.get(head.actuation, MaterializationRecord) if head is not None else None

@@ -317,6 +317,7 @@ class ShareTerms(CanonicalStruct, frozen=True):
         is_shared: whether the asset is shared with the member that receives this report. If it isn't, `recipients` and
             `partitioning` are left empty.
         is_restricted: whether passing the data to anyone other than `recipients` requires the writer's consent.
+        stopped_partitions: the partitions of a shared asset that the writer no longer serves.
     """
 
     asset: AssetId
@@ -324,6 +325,7 @@ class ShareTerms(CanonicalStruct, frozen=True):
     is_restricted: bool = False
     recipients: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     partitioning: Partitioning | None = None
+    stopped_partitions: tuple[ShortText, ...] = ()
 
 
 class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_field="frame"):

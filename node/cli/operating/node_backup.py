@@ -269,7 +269,7 @@ def _print_paused_items(out: Console, signing: SigningContext, restore_state: Re
     if restore_state.shares:
         out.print(
             "These shares were restored from the backup but may have been stopped since then. They are on"
-            " hold until you confirm them:"
+            " hold until you confirm them. If you stopped any partitions after the backup, stop them again:"
         )
     for share in restore_state.shares:
         name = AssetName.from_id(share.asset).unescaped_path

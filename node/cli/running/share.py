@@ -17,13 +17,22 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 if TYPE_CHECKING:
-    from comity.node.client.share_schemas import ShareRecipient, ShareState
+    from comity.node.client import NodeClient
+    from comity.node.client.share_schemas import PartitionShareRequest, ShareRecipient, ShareState
     from comity.node.node_dir.node_directory import NodeDirectory
 
 app = create_command_group()
 
 COLUMNS_SHOWN_MAX: Final = 20
 """The maximum number of column names printed for one share. The `--json` output includes all of them."""
+PartitionsOption = Annotated[
+    list[str] | None,
+    declare_option(
+        "KEY",
+        "With --stop, stop sharing only this partition, and delete the node's copies of it. Without --stop,"
+        " resume sharing a stopped partition from its next version on. May be repeated.",
+    ),
+]
 
 
 @register_command(
@@ -33,6 +42,7 @@ COLUMNS_SHOWN_MAX: Final = 20
     "comity share partner_export --to institute.example",
     "comity share",
     "comity share partner_export --stop",
+    "comity share visits --stop --partition 2024-01-31",
 )
 def share(
     at: CommonOptions,
@@ -54,6 +64,7 @@ def share(
         bool,
         declare_flag("--stop", "Stop sharing immediately. With --to, stop sharing only with those partners."),
     ] = False,
+    partition: PartitionsOption = None,
 ) -> None:
     """Share an asset with partners through your node, or list shares and what partners have fetched.
 
@@ -71,14 +82,18 @@ def share(
     The node must be running.
     """
     from comity.node.client import NodeClient, share_client
-    from comity.node.client.share_schemas import ShareRequest
+    from comity.node.client.share_schemas import PartitionShareRequest, ShareRequest
 
-    if not asset and (to or stop):
-        raise ConfigError("--to and --stop require an asset:", command="comity share ASSET")
+    if not asset and (to or stop or partition):
+        raise ConfigError("--to, --stop, and --partition require an asset:", command="comity share ASSET")
+    if partition and to:
+        raise ConfigError("--partition applies to all recipients, so it cannot be combined with --to.")
     client = NodeClient.from_directory(at.load_signing_context().home.path, "operator").with_coalition(
         at.coalition
     )
-    if asset:
+    if partition:
+        states = _update_partitions(client, PartitionShareRequest(asset, partition, stop))
+    elif asset:
         states = share_client.update_share(client, ShareRequest(asset, to or [], stop))
     else:
         states = share_client.list_shares(client)
@@ -88,6 +103,31 @@ def share(
     empty_message = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
     incoming = [] if asset else list(_format_incoming(at.load_signing_context().home))
     show_lines(msgspec.to_builtins(states), at.as_json, *lines or empty_message, *incoming)
+
+
+def _update_partitions(client: NodeClient, request: PartitionShareRequest) -> list[ShareState]:
+    from comity.node.client import NodeError, share_client
+
+    try:
+        return share_client.update_shared_partitions(client, request)
+    except NodeError as exc:
+        if exc.code != "not_found":
+            raise
+        raise ConfigError(
+            "--partition requires a node that runs Comity 0.7.0 or later. Nothing was changed. Upgrade and"
+            " restart the node, and run the command again."
+        ) from exc
+
+
+def _format_stopped_partitions(state: ShareState) -> Iterator[str]:
+    from comity.node.client.problems import format_truncated_list
+
+    for status, label in (
+        ("stopped", "Stopped partitions, which are not shared even if you rematerialize them"),
+        ("resuming", "Partitions that will be shared again when you rematerialize them"),
+    ):
+        if keys := sorted(repr(key) for key, value in state.stopped_partitions.items() if value == status):
+            yield f"  {label}: {format_truncated_list(keys)}."
 
 
 def _format_incoming(home: NodeDirectory) -> Iterator[str]:
@@ -145,6 +185,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
         )
     else:
         yield "  This share does not restrict onward sharing. To restrict it, use --to."
+    yield from _format_stopped_partitions(state)
     yield from (f"  Missing: {message}" for message in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."

@@ -23,6 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.intents.drafting.chosen_versions import resolve_chosen_versions
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
@@ -171,8 +172,11 @@ def split_step_by_coalition(
     require_coalitions_available(first, request)
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
     chosen = resolve_chosen_versions(first, request, realm)
+    skipped = find_skipped_inputs(first, ((entry.asset, entry.partition) for entry in request.inputs))
     for entry in request.inputs:
         asset = resolve_asset_id(first, entry.asset)
+        if (asset, entry.partition) in skipped:
+            continue
         records = chosen.get((asset, entry.partition))
         version = (
             InputVersion(records)

@@ -34,6 +34,7 @@ from comity.node.derived_state.automation_credentials import get_credential_envi
 from comity.node.derived_state.evidence import collect_source_digests
 from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.record_limits import require_within_limits
+from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.derived_state.stricter_rules import find_outdated_columns, require_input_meets_current_policy
 from comity.node.intents.drafting.attestations import sign_attestation
 from comity.node.intents.drafting.chosen_versions import substitute_chosen_versions
@@ -212,7 +213,7 @@ def resolve_input_versions(
 
     - A step may read several partitions of one asset. If at least one has a version, those that were never materialized
       don't count as missing. If such a partition does contain data, the step is refused when it tries to read that
-      data.
+      data. Partitions that a partner has stopped sharing are omitted in the same way.
     - An existing version counts as missing if it contains columns that the current policy withholds. It must be
       rematerialized.
 
@@ -226,8 +227,12 @@ def resolve_input_versions(
     by_asset: dict[str, set[bytes]] = {}
     missing: list[tuple[str, str]] = []
     outdated: list[tuple[str, str]] = []
+    slots = list(slots)
+    skipped = find_skipped_inputs(core, slots)
     for name, partition in slots:
         asset = resolve_asset_id(core, name)
+        if (asset, partition) in skipped:
+            continue
         heads = list_effective_heads(core, asset, partition, realm)
         if heads and find_outdated_columns(core, heads[0].actuation, output_columns):
             outdated.append((asset, partition))

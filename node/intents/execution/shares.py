@@ -29,6 +29,7 @@ from comity.node.access_checks.copy_status import (
 )
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.share_commands import format_share_command
 from comity.node.client.share_schemas import Share, ShareRequest
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
@@ -46,6 +47,7 @@ from comity.node.derived_state.shares import (
     RETURN_TABLE_HINT,
     build_missing_file_cause,
     get_latest_generation,
+    is_partition_stopped,
     list_sharing_coalitions,
 )
 from comity.node.derived_state.unconfirmed_restore import (
@@ -62,7 +64,7 @@ from comity.node.intents.execution.reported_refusals import (
     clear_blocked_recipients,
     remember_blocked_recipient,
 )
-from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.share_state import write_shares
 from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, Upload
@@ -71,7 +73,7 @@ from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.partitioning import KEY_SEPARATOR, Partitioning
-from comity.protocol.limits import PARTITIONING_BYTES_MAX
+from comity.protocol.limits import INT_MAX, PARTITIONING_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -110,13 +112,18 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
     now = core.clock.now()
     share = existing or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
     share = replace(share, to=sorted(recipients))
+    if existing is None:
+        # Sharing an asset in another coalition must not bring back its stopped partitions.
+        for other in list_sharing_coalitions(core, asset):
+            inherited = other.shares[asset].stopped_partitions
+            share = replace(share, stopped_partitions=inherited | share.stopped_partitions)
     if request.to or not request.stop:
         share = replace(share, is_restricted=bool(request.to))
     # Stopping a share must take effect even if the disk is full.
-    _save_share(core, home, share, apply_before_saving=request.stop)
+    save_share(core, home, share, apply_before_saving=request.stop)
 
 
-def _save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply_before_saving: bool) -> None:
+def save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply_before_saving: bool) -> None:
     shares = {**core.stopped_shares, **core.shares, share.asset: share}.values()
     if apply_before_saving:
         core.set_shares(shares)
@@ -153,7 +160,7 @@ def save_partitioning(
         return
     if partitioning is not None and len(encode(partitioning)) > PARTITIONING_BYTES_MAX:
         partitioning = None
-    _save_share(core, home, replace(share, partitioning=partitioning), apply_before_saving=True)
+    save_share(core, home, replace(share, partitioning=partitioning), apply_before_saving=True)
 
 
 def _drop_unused_partition_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
@@ -249,14 +256,14 @@ def require_own_start_record(
 def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partition: str) -> Upload | None:
     """Determine which version's file a step may upload to its node for sharing with partners.
 
-    `start` is the record that the step has begun work on the output. Return `None` if the asset is not shared.
+    `start` is the record that the step has begun work on the output. Return `None` if the partition is not shared.
 
     Raises:
         `RequestRefusedError`: `start_unknown` if `start` is for a different partition, or `slot_taken` if the version
             has already been recorded.
     """
     asset = start.body.asset
-    if not list_sharing_coalitions(core, asset):
+    if is_partition_stopped(core, asset, partition):
         return None
     permit, intent = (
         core.record_set.get(start.body.permit, Permit),
@@ -302,6 +309,14 @@ def offer_new_versions(
             for coalition, counterpart in list_records_across_coalitions(core, version)
             if counterpart.body.asset in coalition.shares
         ]
+        stopped = [
+            coalition
+            for coalition, _ in shared
+            if coalition.shares[version.body.asset].stopped_partitions.get(version.body.partition)
+            == "stopped"
+        ]
+        causes += (_build_stopped_cause(coalition, version.body) for coalition in stopped)
+        shared = [(coalition, counterpart) for coalition, counterpart in shared if coalition not in stopped]
         if shared and not files.get_version_path(version.body).exists():
             causes.append(build_missing_file_cause(version.body))
             continue
@@ -323,6 +338,15 @@ def offer_new_versions(
                 )
             )
     return list({cause.message: cause for cause in causes}.values())
+
+
+def _build_stopped_cause(core: CoalitionCore, version: MaterializationRecord) -> CodedReason:
+    command = format_share_command(version.asset, [version.partition])
+    text = (
+        f"sharing of partition {version.partition!r} has been stopped. To resume it, run"
+        f" `{command} --coalition {quote_for_shell(core.name)}`, and materialize the partition again"
+    )
+    return CodedReason("asset_not_shared", message=text)
 
 
 def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
@@ -378,8 +402,14 @@ def release_and_plan_retention(
         return []
     may_wait = any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions)
     for partition in partitions:
+        if is_partition_stopped(core, asset, partition):
+            # Also delete the files of versions that are still being written.
+            retained_files.append(RetainedFiles(files.get_folder(asset, partition), generation=INT_MAX))
+            continue
         retained: list[VersionRecord] = []
         for coalition in coalitions:
+            if partition in coalition.shares[asset].stopped_partitions:
+                continue
             for head in coalition.store.list_heads(asset, partition, coalition=coalition.coalition):
                 newest = _iter_usable_versions(
                     coalition, islice(iter_versions_from_head(coalition, head), PENDING_VERSIONS_MAX)

@@ -199,6 +199,7 @@ OPERATOR = [
     for name in (
         "records",
         "shares",
+        "shared-partitions",
         "list-confirmations",
         "looks",
         "verifications",
