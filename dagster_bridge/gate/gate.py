@@ -164,6 +164,8 @@ class GateOptions:
     """The preview, such as `preview/pr-12`, or an empty string for production."""
     definitions: dg.Definitions | None = field(default=None, compare=False, repr=False)
     """The whole project, including the dbt models and resources that a step's own job lacks."""
+    entry: Path | None = field(default=None, compare=False)
+    """The file from which the definitions were loaded, if it is known."""
 
 
 class _StepAttempt(NamedTuple):
@@ -563,6 +565,7 @@ class Gate:
             if not isinstance(exc, DENIAL_ERRORS) and self._is_in_audit_mode(facts):
                 return None
             raise build_submission_error(step_key, exc) from exc
+        self._check_shares(context, options, response)
         if response.in_audit_mode:
             self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)
         if response.outcome == "ungoverned" and not response.governed_inputs:
@@ -588,6 +591,15 @@ class Gate:
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
         raise build_not_permitted_error(step_key, response, self._clock() - started_at, _REEXECUTE_HINT)
+
+    def _check_shares(
+        self, context: StepExecutionContext, options: GateOptions, response: StepResponse
+    ) -> None:
+        if response.lists_served_assets and options.definitions and not (options.preview or response.apart):
+            from comity.dagster_bridge.gate.stale_shares import warn_about_stale_shares
+
+            project = options.location or str(options.entry or options.code.root)
+            warn_about_stale_shares(context, self.get_client(), options.definitions, project)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
         """Check whether all of a step's outputs are in audit mode, where a node fault must not stop the step."""

@@ -145,6 +145,7 @@ def govern(  # noqa: PLR0913  # every option is keyword-only and has a default
         sources=build_source_loaders(definitions, entry) if entry is not None else {},
         weak_signs=collect_export_hints(definitions),
         definitions=definitions,
+        entry=entry,
     )
     return _install_gate(definitions, Gate(options))
 

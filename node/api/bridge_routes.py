@@ -179,7 +179,8 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
         warnings += await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker)
     if at.retry_age_s is None:
         warnings = at.project_rules.filter_new_warnings(body, warnings)
-    return build_json_response(replace(response, warnings=warnings))
+    unchecked = at.dependencies.sharing.served_assets.list_unchecked_assets(at.service, at.worker, body.run)
+    return build_json_response(replace(response, warnings=warnings, lists_served_assets=bool(unchecked)))
 
 
 async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest) -> StepResponse:

@@ -35,6 +35,8 @@ from comity.node.client.share_schemas import (
     FilePartResponse,
     PartitionShareRequest,
     PartnerFile,
+    ServedAsset,
+    ServedAssetsRequest,
     ShareRequest,
     ShareState,
 )
@@ -188,6 +190,14 @@ async def list_partner_files(at: NodeContextParam, intent: RecordId, asset: str)
     """List the files of a partner's asset that a permitted step reads."""
     await at.authorize_request(parse_record_id(intent))
     return await at.call_and_respond(fetches.list_partner_files, at.core, parse_record_id(intent), asset)
+
+
+@routes.post("/served-assets", list[ServedAsset])
+async def list_served_assets(at: NodeContextParam, body: ServedAssetsRequest) -> Response:
+    """List the shared partitions within the caller's scope. Repeated requests for a run return an empty list."""
+    return build_json_response(
+        await at.dependencies.sharing.served_assets.list_once(at.service, at.worker, body.run)
+    )
 
 
 @routes.post("/file-ranges", BodyContent(BINARY_MEDIA_TYPE, {"type": "string", "format": "binary"}))

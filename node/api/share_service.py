@@ -18,6 +18,7 @@ import trio
 from comity.attestation.state_machines.releases import compute_release_subject
 from comity.gossip.transport import PeerName
 from comity.node.api.partner_terms import ShareTermsFetcher
+from comity.node.api.served_assets import ServedAssetLister
 from comity.node.api.upload_checks import UploadReceiver
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import TRANSFER_BROKEN
@@ -56,6 +57,7 @@ class ShareService:
         )
         self.uploads = UploadReceiver(self.files, home, config)
         self.partner_terms = ShareTermsFetcher()
+        self.served_assets = ServedAssetLister(self.files)
 
     async def handle_file_request(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
         """Handle a peer's request for a byte range of shared files. This is the transport's file request handler."""

@@ -19,6 +19,8 @@ from comity.node.client.share_schemas import (
     FilePartResponse,
     PartitionShareRequest,
     PartnerFile,
+    ServedAsset,
+    ServedAssetsRequest,
     ShareRequest,
     ShareState,
 )
@@ -33,6 +35,10 @@ unresponsive writer sooner than this.
 
 def list_shares(client: NodeClient) -> list[ShareState]:
     return client._get("/v1/shares", list[ShareState])
+
+
+def list_served_assets(client: NodeClient, run: str) -> list[ServedAsset]:
+    return client._post("/v1/served-assets", ServedAssetsRequest(run), list[ServedAsset])
 
 
 def update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:

@@ -156,3 +156,29 @@ class FetchRangeRequest:
     versions: list[str]
     offset: int = 0
     """The number of bytes to skip at the start of the first file."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServedRun:
+    """The served partitions of an asset whose latest versions were written by the same run."""
+
+    run: str
+    """The ID of the Dagster run. Empty if Dagster did not write the versions."""
+    written_at: int
+    partitions: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ServedAsset:
+    """A shared asset for which the node stores files."""
+
+    asset: str
+    runs: list[ServedRun]
+    """The runs that wrote those files, oldest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServedAssetsRequest:
+    """A run's request for the assets that the node serves."""
+
+    run: str

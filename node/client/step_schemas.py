@@ -458,6 +458,10 @@ class StepResponse:
     """Whether the node checks the `inputs` of a `StartRequest`. Releases before 0.7.0 ignore that field."""
     export_inputs: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of a permitted step's inputs that are this organization's exports, open or closed."""
+    lists_served_assets: bool = False
+    """Whether the node has shares that no step of this run has compared with the orchestrator's assets yet. Included
+    only in the response to a submission.
+    """
     stopped_inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The partitions that partners have stopped sharing, keyed by the fully qualified ID of a permitted step's input."""
 

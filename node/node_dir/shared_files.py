@@ -136,6 +136,9 @@ class SharedFileStore:
             self.get_folder(upload.asset, upload.partition) / f"{upload.generation}-{upload.start.hex()}.part"
         )
 
+    def has_files(self, asset: str, partition: str) -> bool:
+        return any(path.suffix != ".part" for path in _list_directory(self.get_folder(asset, partition)))
+
     def list_folders(self, asset: str | None = None) -> list[Path]:
         """Return the folders of all assets or, if `asset` is given, the folders of that asset's partitions."""
         return _list_directory(self._root if asset is None else self.get_folder(asset))

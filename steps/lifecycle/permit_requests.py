@@ -79,7 +79,7 @@ def request_decision(
     response = client.submit_step(
         replace(request, wait_s=min(request.wait_s, FIRST_WAIT_S), policies=policies)
     )
-    initial_warnings = response.warnings
+    initial_warnings, lists_served_assets = response.warnings, response.lists_served_assets
     for warning in initial_warnings:
         client.warn(warning)
     pause_s, reported_needs = PAUSE_S_MIN, ""
@@ -102,7 +102,7 @@ def request_decision(
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
     for warning in (warning for warning in response.warnings if warning not in initial_warnings):
         client.warn(warning)
-    return response
+    return replace(response, lists_served_assets=lists_served_assets)
 
 
 def request_new_permit(client: RetryingClient, request: StepRequest, wait_max_s: float) -> StepResponse:

@@ -132,6 +132,7 @@ BRIDGE = [
     ("POST", "/v1/keys"),
     ("POST", "/v1/shared-files"),
     ("POST", "/v1/file-ranges"),
+    ("POST", "/v1/served-assets"),
     ("GET", f"/v1/steps/{'0' * 64}/files"),
     ("POST", "/v1/deletions"),
     ("GET", "/v1/out-of-date"),
