@@ -89,6 +89,16 @@ class ExportTerms:
 
 
 @dataclass(frozen=True, slots=True)
+class UpstreamAllowance:
+    """Columns that a coalition's policy allows in an export, but withholds from an output that reads the export."""
+
+    coalition: str
+    withheld: list[str]
+    allowed: list[str]
+    """The export's other allowlisted columns."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReturnedColumns:
     """The columns that a step returned for an output, before Comity removed any."""
 

@@ -15,7 +15,7 @@ from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.client.evidence_schemas import StepMeasurement as StepMeasurement  # noqa: PLC0414
-from comity.node.client.export_schemas import ExportTerms
+from comity.node.client.export_schemas import ExportTerms, UpstreamAllowance
 from comity.node.client.key_transport import Recipient
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
@@ -314,6 +314,8 @@ class PermittedOutput:
     """The columns that the output may contain even though they match `withheld_keys`."""
     export: ExportTerms | None = None
     """Additional terms for an output that is exported from the organization."""
+    allowed_upstream: list[UpstreamAllowance] = field(default_factory=list[UpstreamAllowance], compare=False)
+    """The columns that are withheld although an input's allowlist has them. This is used only in messages."""
 
     @property
     def has_allowlist(self) -> bool:

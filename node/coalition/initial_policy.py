@@ -488,9 +488,12 @@ def generate_shared_policy_files(
     *,
     is_closed: bool = False,
     keep: Sequence[str] = (),
+    keep_personal: Sequence[str] = (),
 ) -> dict[str, str]:
     """Generate the initial policy files for a coalition with partners, covering only assets that match `patterns`."""
-    keep_line = f"keep = [{', '.join(map(quote_toml_string, keep))}]\n" if keep else ""
+    keep_line = f"keep = [{', '.join(map(quote_toml_string, keep))}]\n" if keep or keep_personal else ""
+    if keep_personal:
+        keep_line += f"keep_personal = [{', '.join(map(quote_toml_string, keep_personal))}]\n"
     entries = (
         f'[[assets]]\npattern = {quote_toml_string(pattern)}\ndata_class = "outgoing"\n{keep_line}'
         for pattern in patterns

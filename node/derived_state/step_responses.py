@@ -47,6 +47,7 @@ from comity.node.derived_state.unconfirmed_restore import (
     list_unconfirmed_approver_causes,
 )
 from comity.node.derived_state.undeclared_columns import annotate_omitted_columns, build_classified_keys
+from comity.node.derived_state.upstream_allowances import add_upstream_allowances
 from comity.node.messages.coded_reasons import (
     convert_cause_to_reason,
     convert_need_to_reason,
@@ -231,6 +232,7 @@ def _build_permit_outputs(
     """
     outputs = build_outputs_from_claims(intent.body, permit.claims, core.record_set.get_governance())
     outputs = add_node_details_to_exports(core, outputs)
+    outputs = add_upstream_allowances(core, intent.body, outputs)
     return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))
 
 

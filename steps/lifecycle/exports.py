@@ -28,6 +28,7 @@ from comity.protocol.serialization.name_escaping import (
     AssetName,
     escape_asset_name,
     escape_asset_pattern,
+    quote_asset_for_shell,
     split_asset_name,
 )
 from comity.steps.enforcement.export_checks import get_asset_path, looks_like_email, require_allowlist
@@ -228,11 +229,21 @@ class StepExports:
         self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
         if export.kind == "unplaced":
             require_allowlist(output)
-        reason = "its permit masks or withholds some of the data"
-        if others:
-            reason = f"this one reads {', '.join(others[:ERROR_COLUMNS_MAX])}"
-        elif not self._request.inputs:
-            reason = "this one has no inputs"
+        if self._request.inputs and not others:
+            from comity.steps.enforcement.allowance_advice import iter_allowance_advice
+
+            advice = " ".join(iter_allowance_advice(output)) or (
+                "Apply those restrictions to the exports that it reads instead. To see the rules, run"
+                f" `comity why {quote_asset_for_shell(name)}`."
+            )
+            text = (
+                f"{name} is an export, and its permit masks or withholds some of the data. Comity cannot enforce"
+                f" that, because {what}. {advice}"
+            )
+            raise build_unwritable_error("export_unseen", text, asset=output.asset)
+        reason = (
+            f"this one reads {', '.join(others[:ERROR_COLUMNS_MAX])}" if others else "this one has no inputs"
+        )
         table = f"{split_asset_name(name)[-1]}_table"
         text = (
             f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from comity.node.client.export_schemas import ExportTerms
 from comity.protocol.decision_inputs.value_obligations import (
@@ -48,7 +48,25 @@ def _can_group_be_one_person(version: NewVersion) -> bool:
     return bool(version.measured and version.measured.index)
 
 
-def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+def _describe_withheld_columns(
+    name: str, withheld: list[str], versions: Iterable[NewVersion]
+) -> tuple[int, str]:
+    """Return a log level and a message. Losing a column that the coalition allowed upstream deserves a warning."""
+    message = (
+        f"{name} was written without the following columns, which its permit does not allow:"
+        f" {format_column_names(withheld)}. To see the rule, run `comity why {quote_asset_for_shell(name)}`."
+    )
+    version = next((version for version in versions if version.permitted.allowed_upstream), None)
+    if version is None:
+        return logging.INFO, message
+    from comity.steps.enforcement.allowance_advice import iter_allowance_advice
+
+    written = version.measured.columns if version.measured is not None else ()
+    advice = list(iter_allowance_advice(version.permitted, list(dict.fromkeys((*written, *withheld)))))
+    return logging.WARNING if advice else logging.INFO, " ".join([message, *advice])
+
+
+def iter_withheld_log_messages(name: str, versions: Collection[NewVersion]) -> Iterator[tuple[int, str]]:
     """Yield `(log level, message)` for each way in which Comity restricted the new partitions of one asset.
 
     No message contains a data value.
@@ -95,11 +113,7 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
         )
         yield logging.WARNING, message
     if withheld:
-        message = (
-            f"{name} was written without the following columns, which its permit does not allow:"
-            f" {format_column_names(sorted(withheld))}. To see the rule, run `comity why {cli_name}`."
-        )
-        yield logging.INFO, message
+        yield _describe_withheld_columns(name, sorted(withheld), versions)
     if emptied:
         message = (
             f"To match its existing table, {name} still has these withheld columns, with nulls in the new rows:"

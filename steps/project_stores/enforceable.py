@@ -161,7 +161,12 @@ class OutputUnderPermit:
         reason = (
             f"Comity cannot remove the withheld data, because {return_description}. Return a table instead."
         )
-        if value_type is NoneType:
+        if self.permitted.allowed_upstream and issubclass(value_type, NON_DATA_TYPES):
+            from comity.steps.enforcement.allowance_advice import iter_allowance_advice
+
+            advice = " ".join(iter_allowance_advice(self.permitted))
+            reason = f"Comity cannot remove the withheld data, because {return_description}. {advice}"
+        elif value_type is NoneType:
             reason += (
                 " If the function writes to a database table and already omits that data, declare the table"
                 " with comity.Table."

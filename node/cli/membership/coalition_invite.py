@@ -74,6 +74,14 @@ KeepOption = Annotated[
         "COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."
     ),
 ]
+KeepPersonalOption = Annotated[
+    list[str] | None,
+    declare_option(
+        "COLUMN",
+        "With --asset, a column that contains personal data and may be exported unchanged. Implies --closed."
+        " Can be repeated.",
+    ),
+]
 PurposeOption = Annotated[
     str,
     declare_option(
@@ -169,6 +177,7 @@ def invite(
     encoding: EncodingOption = "",
     closed: ClosedOption = None,
     keep: KeepOption = None,
+    keep_personal: KeepPersonalOption = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join` and wait for it to be used.
 
@@ -202,7 +211,7 @@ def invite(
         raise ConfigError(_NAME_REQUIRED)
     if name and (bool(asset or table) == bool(policy) or (policy and purpose)):
         raise ConfigError(_POLICY_REQUIRED)
-    closed = _resolve_closed_option(asset, keep, closed=closed)
+    closed = _resolve_closed_option(asset, keep or keep_personal, closed=closed)
     tables, guesses = generate_table_definitions(table or [], person or [], approval, encoding)
     new_coalition = None
     if name:
@@ -216,7 +225,9 @@ def invite(
             tables,
         )
         new_coalition = build_spec(
-            is_closed=bool(asset) and should_use_closed_policy(closed, as_json=at.as_json), keep=keep or []
+            is_closed=bool(asset) and should_use_closed_policy(closed, as_json=at.as_json),
+            keep=keep or [],
+            keep_personal=keep_personal or [],
         )
         if asset and closed is None:
             new_coalition = replace(new_coalition, fallback=build_spec())
@@ -273,7 +284,7 @@ def _resolve_closed_option(
         return closed
     if closed is False or not assets:
         raise ConfigError(
-            "--keep sets the allowlist for a closed export, so it requires --asset and cannot be combined"
-            " with --open."
+            "--keep and --keep-personal set the allowlist for a closed export, so they require --asset and"
+            " cannot be combined with --open."
         )
     return True

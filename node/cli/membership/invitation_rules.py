@@ -65,6 +65,7 @@ class NewCoalitionSpec:
         *,
         is_closed: bool = False,
         keep: Sequence[str] = (),
+        keep_personal: Sequence[str] = (),
     ) -> NewCoalitionSpec:
         """Generate or read the rules and validate them, so that a mistake doesn't waste an invitation code.
 
@@ -82,7 +83,9 @@ class NewCoalitionSpec:
                 "Invalid value for --purpose. Use only lowercase letters, digits, and underscores."
             )
         patterns = dict.fromkeys(qualify_asset_pattern(asset, member="*") for asset in assets)
-        files = generate_shared_policy_files(name, patterns, purpose, is_closed=is_closed, keep=keep)
+        files = generate_shared_policy_files(
+            name, patterns, purpose, is_closed=is_closed, keep=keep, keep_personal=keep_personal
+        )
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables

@@ -310,6 +310,7 @@ def intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedO
         ended={name: classes for part in parts for name, classes in part.ended.items()},
         copied=[name for output in parts for name in output.copied],
         export=export,
+        allowed_upstream=[allowance for part in parts for allowance in part.allowed_upstream],
         unbound=all(part.unbound for part in parts),
     )
 
