@@ -121,7 +121,10 @@ def _skip_stopped_partitions(
     if not stopped:
         return partitions
     remaining = [partition for partition in partitions if partition not in stopped]
-    text = f"The partner has stopped sharing these partitions of {unescape_asset_names(name)}: {format_truncated_list(sorted(stopped))}."
+    text = (
+        f"The partner has stopped sharing these partitions of {unescape_asset_names(name)}:"
+        f" {format_truncated_list(sorted(stopped))}."
+    )
     allows_missing = (context.definition_metadata or {}).get(ALLOW_MISSING_PARTITIONS)
     if remaining and (allows_missing or is_reading_all_partitions(context.step_context, context.asset_key)):
         step.client.warn(f"{text} Reading only the remaining partitions.")

@@ -74,6 +74,8 @@ def _iter_stale_partitions(
         for first in range(0, len(ids), BATCH_SIZE)
         for run in context.instance.get_runs(dg.RunsFilter(run_ids=ids[first : first + BATCH_SIZE]))
     }
+    # One of those runs may have logged its materialization and finished since the first query.
+    keys = missing.undefined | find_missing_partitions(context, spec, keys).unmaterialized
     for write in suspects:
         # An unfinished run may not have logged its materialization yet. An unknown run may have been deleted.
         if is_finished.get(write.run, write.written_at <= missing.wiped_at):

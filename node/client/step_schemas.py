@@ -465,7 +465,7 @@ class StepResponse:
     only in the response to a submission.
     """
     stopped_inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """The partitions that partners have stopped sharing, keyed by the fully qualified ID of a permitted step's input."""
+    """The partitions that partners have stopped sharing, keyed by the input's fully qualified ID."""
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:

@@ -157,6 +157,9 @@ class SharedInput:
         """
         self.prefetch(partition)
         label, file = describe_asset_partition(self.name, partition), self._files.get(partition)
+        if file is None and partition in self.lifecycle.response.stopped_inputs.get(self.name, ()):
+            text = f"{self._writer} has stopped sharing {label}. Remove it from the step's inputs."
+            raise ReadRefused(text, [CodedReason(NOT_SHARED, message=text)], self.lifecycle.response)
         if file is None:
             raise FileMissingError(
                 f"{self._writer} had no valid version of {label} when this step was permitted."

@@ -56,7 +56,8 @@ def _require_known_partitions(
         key for key in request.partitions if key not in known and not files.get_folder(asset, key).exists()
     ]
     if unknown:
-        text = f"{name} has no materialized partition {format_truncated_list(list(map(repr, unknown)))}. Nothing was changed."
+        keys = format_truncated_list(list(map(repr, unknown)))
+        text = f"{name} has no materialized partition {keys}. Nothing was changed."
         hint = f"Its partitions are: {format_truncated_list(sorted(known))}." if any(known) else ""
         raise RequestRefusedError("form_invalid", text, 422, hint)
 

@@ -1,0 +1,208 @@
+"""Tests stopped partitions, and the warnings about shared data that Dagster no longer has."""
+
+from __future__ import annotations
+
+import shlex
+
+import dagster as dg
+import pandas as pd
+import pytest
+
+import comity
+from comity.dagster_bridge import govern, partner_assets, partner_sensor
+from comity.node.client import NodeClient, share_client
+from comity.node.node_dir.shared_files import SharedFileStore
+from comity.steps.lifecycle import sharing
+from dagster_runs import get_step_failure, materialize
+from sealed_study import EACH_VERSION, RELEASED, UNSEALED_POLICY
+from shared_study import build_large_table, create_shared_study
+from study_coalitions import NORTH, SOUTH, back_up_node, restore_node, run_study_harness, wait_until_truthy
+
+pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("share_lifecycle")]
+
+
+@pytest.fixture(scope="module")
+def study():
+    with run_study_harness() as here:
+        running = create_shared_study(here, shares=False)
+        here.create_coalition("home", [running.institute], UNSEALED_POLICY)
+        yield running
+
+
+@pytest.fixture
+def instance():
+    with dg.DagsterInstance.ephemeral() as opened:
+        yield opened
+
+
+def define(name, definition=None):
+    @dg.asset(name=name, partitions_def=definition)
+    def source(context):
+        return pd.DataFrame({"key": [str(context.partition_key) if definition else ""]})
+
+    return source
+
+
+def run(study, instance, *assets, **options):
+    """Run the first asset at the clinic, and return the arguments of the commands that the run's warnings suggest."""
+    select = [assets[0].key.to_user_string()]
+    result = materialize(study.north, *assets, select=select, instance=instance, wait_max_s=20.0, **options)
+    assert result.success
+    text = "\n".join(entry.user_message for entry in instance.all_logs(result.run_id) if entry.level >= 30)
+    assert "Could not compare" not in text
+    return [shlex.split(line)[1:] for line in text.splitlines() if line.startswith("comity share")]
+
+
+def read(study, name, **input_options):
+    """Return the partitions that the institute receives, or the cause of its failure."""
+
+    @dg.asset(ins={"rows": dg.AssetIn([NORTH, name], **input_options)})
+    def total(rows: pd.DataFrame) -> pd.DataFrame:
+        return rows
+
+    home = study.institute.home
+    project = govern(dg.Definitions([*partner_assets(home), total]), home=home, code_root=home)
+    result = project.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+    if result.success:
+        return sorted(result.output_for_node("total").key)
+    return get_step_failure(result, "total")[1]["comity/causes"][0]["code"]
+
+
+def fetch(study, partition, member=None):
+    source = comity.Asset(RELEASED, partition=partition)
+    try:
+        with study.open_reading_step(source, member=member) as step:
+            step.write("pooled", rows := step.read(RELEASED, partition=partition))
+    except comity.StepError as exc:
+        return exc.codes
+    return rows.days[0]
+
+
+def count_files(study, name):
+    folder = SharedFileStore(study.north.home / "shared", 0).get_folder(f"{NORTH}/{name}")
+    return len(list(folder.glob("*/*")))
+
+
+def test_wiped_partition_is_reported_stopped_skipped_and_resumed(study, instance, caplog):
+    wiped = "-it's $HOME 100%"
+    definition = dg.StaticPartitionsDefinition([wiped, "b"])
+    study.north.comity("share", "sales")
+    assert run(study, instance, define("sales", definition), partition=wiped) == []
+    instance.wipe_assets([dg.AssetKey("sales")])
+    assert run(study, instance, define("sales", definition), partition=wiped) == []
+    instance.wipe_assets([dg.AssetKey("sales")])
+    (command,) = run(study, instance, define("sales", definition), partition="b")
+    assert count_files(study, "sales") == 3
+    assert study.north.comity(*command)[0]["stopped_partitions"] == {wiped: "stopped"}
+    assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
+
+    both = dg.SpecificPartitionsPartitionMapping([wiped, "b"])
+    assert read(study, "sales", partition_mapping=both) == "asset_not_shared"
+    assert read(study, "sales", partition_mapping=both, metadata={"allow_missing_partitions": True}) == ["b"]
+    sensor = partner_sensor(
+        "new", watch=[f"{NORTH}/sales"], job=dg.define_asset_job("all"), home=study.institute.home
+    )
+    assert [request.partition_key for request in sensor(dg.build_sensor_context()).run_requests] == ["b"]
+
+    version = study.release(pd.DataFrame({"key": [wiped]}), comity.Asset("sales", partition=wiped))
+    study.north.comity(*shlex.split(caplog.text.split("`comity ")[-1].partition("`")[0]))
+    study.north.comity("invalidate", version, "--check", "wrong")
+    assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
+    assert run(study, instance, define("sales", definition), partition=wiped) == []
+    assert read(study, "sales") == [wiped, "b"]
+
+
+def test_deleted_dynamic_key_is_reported_unless_a_script_wrote_the_partition(study, instance):
+    sites = dg.DynamicPartitionsDefinition(name="sites")
+    definition = dg.MultiPartitionsDefinition(
+        {"day": dg.DailyPartitionsDefinition("2024-01-01"), "site": sites}
+    )
+    instance.add_dynamic_partitions("sites", ["a", "b"])
+    study.north.comity("share", "visits")
+    study.release(1, comity.Asset("visits", partition="2024-01-02|a"))
+    assert run(study, instance, define("visits", definition), partition="2024-01-01|a") == []
+    instance.delete_dynamic_partition("sites", "a")
+    (command,) = run(study, instance, define("other"), define("visits", definition))
+    assert study.north.comity(*command)[0]["stopped_partitions"] == {"2024-01-01|a": "stopped"}
+    assert run(study, instance, define("other"), define("visits", definition)) == []
+
+
+def test_removed_or_wiped_asset_is_reported_only_where_it_was_written(study, instance):
+    study.north.comity("share", "old")
+    assert run(study, instance, define("old")) == []
+    assert run(study, instance, define("new"), define("old")) == []
+    assert run(study, instance, define("new"), location="elsewhere") == []
+    with dg.DagsterInstance.ephemeral() as other:
+        assert run(study, other, define("new"), define("old")) == []
+    (command,) = run(study, instance, define("new"))
+    instance.wipe_assets([dg.AssetKey("old")])
+    assert run(study, instance, define("new"), define("old")) == [command]
+    study.north.comity(*command)
+    assert (count_files(study, "old"), run(study, instance, define("new"))) == (0, [])
+
+
+def test_listing_is_requested_once_per_run_and_only_with_shares(study):
+    study.north.comity("share", "listed")
+    study.release(1, "listed")
+    assert not study.institute.step("first").lists_served_assets
+    assert study.north.step("first", run="once").lists_served_assets
+    assert share_client.list_served_assets(study.north.bridge, "once")
+    assert not study.north.step("second", run="once").lists_served_assets
+
+
+def test_stop_discards_an_upload_in_progress(study, monkeypatch):
+    def upload_and_stop(*arguments, **query):
+        is_kept = share_client.upload_file_part(*arguments, **query)
+        assert count_files(study, "large") == is_kept
+        study.north.comity("share", "large", "--stop", "--partition", "a")
+        return is_kept
+
+    study.north.comity("share", "large")
+    monkeypatch.setattr(sharing, "upload_file_part", upload_and_stop)
+    study.release(build_large_table(3), comity.Asset("large", partition="a"))
+    assert count_files(study, "large") == 0
+
+
+def test_invalid_request_or_older_node_changes_nothing(study, monkeypatch):
+    study.north.comity("share", "kept")
+    study.release(1, comity.Asset("kept", partition="a"))
+    for arguments in (
+        ["kept", "--partition", "typo"],
+        ["kept", "--partition", ""],
+        ["kept", "--to", SOUTH],
+        ["unshared"],
+        [],
+    ):
+        study.north.comity("share", *arguments, "--stop", "--partition", "a", status=2)
+    post = NodeClient._post
+    monkeypatch.setattr(NodeClient, "_post", lambda self, path, *rest: post(self, f"{path}-unknown", *rest))
+    assert "pgrade" in study.north.run_for_output("share", "kept", "--stop", "--partition", "a", status=2)
+    assert count_files(study, "kept") == 1
+
+
+def test_stop_applies_per_coalition_and_survives_restart_and_restore(here):
+    study, south = create_shared_study(here), here.member(SOUTH)
+    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+    study.north.comity("share", "released", "--to", SOUTH)
+    study.release(7, comity.Asset("released", partition="a"))
+    study.north.comity("share", "released", "--stop", "--partition", "a", "--coalition", "study")
+    here.restart(study.north)
+    assert (fetch(study, "a"), fetch(study, "a", south)) == (["asset_not_shared"], 7)
+    study.north.comity("share", "released", "--stop", "--partition", "a")
+    assert (fetch(study, "a", south), study.list_shared_generations()) == (["asset_not_shared"], [])
+    restore_node(here, study.north, back_up_node(study.north))
+    assert [share["stopped_partitions"] for share in study.north.comity("share")] == [{"a": "stopped"}] * 2
+
+
+def test_stop_covers_released_and_pending_results(here):
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+    officer, asset = study.create_release_officer(), comity.Asset("released", partition="a")
+    study.release(1, asset)
+    officer("approve", "released", "--yes")
+    wait_until_truthy(study.institute.bridge.list_partner_assets)
+    for number in (2, 3):
+        study.release(number, asset)
+    assert study.list_shared_generations() == ["1", "2", "3"]
+    study.north.comity("share", "released", "--stop", "--partition", "a")
+    officer("approve", "released", "--yes")
+    assert (fetch(study, "a"), study.list_shared_generations()) == (["asset_not_shared"], [])
