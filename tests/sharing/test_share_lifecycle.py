@@ -10,10 +10,11 @@ import pytest
 
 import comity
 from comity.dagster_bridge import govern, partner_assets, partner_sensor
-from comity.node.client import NodeClient, share_client
+from comity.node.client import NodeClient, read_worker_access, share_client
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.steps.lifecycle import sharing
 from dagster_runs import get_step_failure, materialize
+from ports import find_free_ports
 from sealed_study import EACH_VERSION, RELEASED, UNSEALED_POLICY
 from shared_study import build_large_table, create_shared_study
 from study_coalitions import NORTH, SOUTH, back_up_node, restore_node, run_study_harness, wait_until_truthy
@@ -24,7 +25,7 @@ pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("share_lifecycle")]
 @pytest.fixture(scope="module")
 def study():
     with run_study_harness() as here:
-        running = create_shared_study(here, shares=False)
+        running = create_shared_study(here, shares=False, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
         here.create_coalition("home", [running.institute], UNSEALED_POLICY)
         yield running
 
@@ -141,13 +142,17 @@ def test_removed_or_wiped_asset_is_reported_only_where_it_was_written(study, ins
     assert (count_files(study, "old"), run(study, instance, define("new"))) == (0, [])
 
 
-def test_listing_is_requested_once_per_run_and_only_with_shares(study):
+def test_listing_is_requested_once_per_run_and_limited_to_the_callers_scope(study):
     study.north.comity("share", "listed")
     study.release(1, "listed")
     assert not study.institute.step("first").lists_served_assets
     assert study.north.step("first", run="once").lists_served_assets
     assert share_client.list_served_assets(study.north.bridge, "once")
     assert not study.north.step("second", run="once").lists_served_assets
+    for asset, expected in (("listed", [f"{NORTH}/listed"]), ("unrelated", [])):
+        variables = study.north.comity("worker", "issue", asset, "--asset", asset)["variables"]
+        worker = NodeClient.from_worker_access(read_worker_access(variables))
+        assert [served.asset for served in share_client.list_served_assets(worker, "once")] == expected
 
 
 def test_stop_discards_an_upload_in_progress(study, monkeypatch):
