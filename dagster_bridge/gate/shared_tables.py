@@ -120,6 +120,8 @@ def _skip_stopped_partitions(
     stopped = set(step.response.stopped_inputs.get(name, ())).intersection(partitions)
     if not stopped:
         return partitions
+    from comity.node.client.share_schemas import NOT_SHARED
+
     remaining = [partition for partition in partitions if partition not in stopped]
     text = (
         f"The partner has stopped sharing these partitions of {unescape_asset_names(name)}:"
@@ -131,7 +133,7 @@ def _skip_stopped_partitions(
         return remaining
     if remaining:
         text += f" To skip them, set {ALLOW_MISSING_PARTITIONS} in the input's metadata."
-    raise ReadRefused(text, [CodedReason("asset_not_shared", message=text)], step.response)
+    raise ReadRefused(text, [CodedReason(NOT_SHARED, message=text)], step.response)
 
 
 def assemble_input_value(

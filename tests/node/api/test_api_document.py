@@ -86,6 +86,7 @@ NEVER_SOUND = {
         "releases",
         "records",
         "shares",
+        "shared-partitions",
         "shared-files",
         "file-ranges",
         "verifications",
