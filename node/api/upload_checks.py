@@ -139,7 +139,7 @@ class UploadReceiver:
         if not self._files.can_check:
             if not is_full:
                 return "none", None
-            hint = "Install `comity[tables]` in the node's environment, and restart the node."
+            hint = "Install that extra in the node's environment, and restart the node."
             raise RequestRefusedError("share_check_failed", "The node lacks the `tables` extra.", hint=hint)
         try:
             key = header.derive_key(read_sealing_secret(self._home, header.secret_id)) if header else b""

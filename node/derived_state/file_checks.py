@@ -7,7 +7,7 @@ Spec: docs/spec/sharing.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import NamedTuple, cast
 
@@ -15,12 +15,12 @@ import msgspec
 
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.node.client.share_schemas import CheckedFile, CheckLevel, list_unrecorded_columns
+from comity.node.client.shared_file_names import get_version_file_name, parse_generation
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.shares import get_transfer_media_type
 from comity.node.derived_state.stricter_rules import explain_stricter_rules
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
-from comity.node.node_dir.shared_files import SharedFileStore, get_version_file_name
 from comity.node.store.state_rows import FileCheckRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import OutcomeKind
@@ -85,25 +85,29 @@ def _get_marker_level(marker: FileCheckRow, *, is_closed: bool) -> CheckLevel:
     return "none" if is_closed and not marker.was_closed else cast("CheckLevel", marker.level)
 
 
-def count_unchecked_files(core: CoalitionCore, files: SharedFileStore, asset: str) -> int:
+def count_unchecked_files(
+    core: CoalitionCore,
+    asset: str,
+    has_file: Callable[[MaterializationRecord], bool],
+    *,
+    requires_full_check: bool,
+) -> int:
     """Count the partitions whose latest file lacks the check that the node's settings call for."""
     lacking, is_closed = (
-        ("none", "basic") if files.requires_full_check else ("none",),
+        ("none", "basic") if requires_full_check else ("none",),
         is_closed_export(core, asset),
     )
     # Loading thousands of records would delay votes, so skip the versions whose uploads were all checked.
-    is_checked = dict[tuple[str, str], bool]()
+    is_checked = dict[tuple[str, int], bool]()
     for marker in core.coalitions.first.store.find_all(FileCheckRow, asset):
-        key = marker.partition, marker.name.partition("-")[0]
+        key = marker.partition, parse_generation(marker.name)
         is_checked[key] = (
             is_checked.get(key, True) and _get_marker_level(marker, is_closed=is_closed) not in lacking
         )
     heads = core.store.list_heads(asset, coalition=core.coalition)
-    doubtful = [
-        head.actuation for head in heads if not is_checked.get((head.partition, str(head.generation)))
-    ]
+    doubtful = [head.actuation for head in heads if not is_checked.get((head.partition, head.generation))]
     return sum(
-        files.get_version_path(version.body).exists() and get_check_level(core, version) in lacking
+        has_file(version.body) and get_check_level(core, version) in lacking
         for version in core.record_set.get_all(doubtful, MaterializationRecord)
     )
 

@@ -451,8 +451,8 @@ def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
     )
     if not all(share.can_check for share in shares):
         effect = "rejects restricted files" if is_required else "shares files without checking them"
-        text = f"The node {effect}, because it lacks the `tables` extra. Install it, and restart the node:"
-        yield build_warning_finding("shares", text, "pip install 'comity[tables]'")
+        text = f"The node {effect}, because it lacks the `tables` extra. Install it, and restart the node."
+        yield build_warning_finding("shares", text)
     if unchecked := [share.asset for share in shares if share.unchecked_files]:
         effect = (
             "withholds files that lack the required check"

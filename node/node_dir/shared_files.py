@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.shared_file_names import format_file_name, get_version_file_name, parse_generation
 from comity.node.node_dir.private_files import sync_folder
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
@@ -37,7 +38,6 @@ from comity.protocol.serialization.identifiers import sha256
 
 UNRECORDED_FILE_TTL_S: Final = 86_400
 """How long a file is retained while waiting for its record. A store may take hours to write the same table."""
-_SEALED_SUFFIX: Final = ".sealed"
 _HASH_CHUNK_BYTES: Final = 1_048_576
 
 
@@ -79,15 +79,6 @@ class RetainedFiles:
     generation: int = 0
 
 
-def get_version_file_name(version: MaterializationRecord) -> str:
-    digest = (version.shared or version.content).digest.hex()
-    return _format_file_name(version.generation, digest, is_sealed=bool(version.seal))
-
-
-def _format_file_name(generation: int, digest: str, *, is_sealed: bool) -> str:
-    return f"{generation}-{digest}{_SEALED_SUFFIX if is_sealed else ''}"
-
-
 def _hash_folder_name(text: str) -> str:
     return sha256(text.encode()).hex()[:32]
 
@@ -126,9 +117,12 @@ class SharedFileStore:
     def get_version_path(self, version: MaterializationRecord) -> Path:
         return self.get_folder(version.asset, version.partition) / get_version_file_name(version)
 
+    def has_version_file(self, version: MaterializationRecord) -> bool:
+        return self.get_version_path(version).exists()
+
     def get_final_path(self, upload: Upload, digest: str, *, is_sealed: bool) -> Path:
         return self._get_partial_path(upload).with_name(
-            _format_file_name(upload.generation, digest, is_sealed=is_sealed)
+            format_file_name(upload.generation, digest, is_sealed=is_sealed)
         )
 
     def _get_partial_path(self, upload: Upload) -> Path:
@@ -232,7 +226,7 @@ class SharedFileStore:
             attempts = (
                 path
                 for path in _list_directory(partial_path.parent)
-                if _parse_generation(path) >= _parse_generation(partial_path)
+                if parse_generation(path.name) >= parse_generation(partial_path.name)
             )
             self._delete_files([path for path in attempts if path != partial_path])
         if self._used_bytes + extra_bytes > self._bytes_max:
@@ -254,7 +248,7 @@ class SharedFileStore:
         """
 
         def should_retain(path: Path) -> bool:
-            if _parse_generation(path) <= retained.generation:
+            if parse_generation(path.name) <= retained.generation:
                 return path.name in retained.names
             with suppress(OSError):
                 return time.time() - path.stat().st_mtime < UNRECORDED_FILE_TTL_S
@@ -295,11 +289,6 @@ def read_range(header: bytes, paths: Sequence[Path], offset: int, length: int) -
 
 def _walk_files(folder: Path) -> Iterator[Path]:
     return (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
-
-
-def _parse_generation(path: Path) -> int:
-    number = path.name.partition("-")[0]
-    return int(number) if number.isdecimal() else 0
 
 
 def _build_transfer_error(reason: str) -> RequestRefusedError:

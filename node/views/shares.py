@@ -98,7 +98,7 @@ def get_share_state(
     columns = newest.body.content.columns if newest is not None else ()
     if closed:
         columns = tuple(name for name in closed[0] if all(name in allowlist for allowlist in closed))
-    has_file = newest is not None and files.get_version_path(newest.body).exists()
+    has_file = newest is not None and files.has_version_file(newest.body)
     missing = [
         f"the policy of {other.name} has no column allowlist for this asset. Run its step once, then run"
         f" `{REVIEW_COMMAND} --coalition {quote_for_shell(other.name)}`"
@@ -139,7 +139,9 @@ def get_share_state(
 def _add_file_checks(
     core: CoalitionCore, files: SharedFileStore, state: ShareState, newest: VersionRecord | None
 ) -> ShareState:
-    unchecked = count_unchecked_files(core, files, state.asset)
+    unchecked = count_unchecked_files(
+        core, state.asset, files.has_version_file, requires_full_check=files.requires_full_check
+    )
     state = replace(state, unchecked_files=unchecked, can_check=files.can_check)
     if newest is None:
         return state

@@ -173,7 +173,7 @@ def _require_matching_files(
 ) -> None:
     for candidate in _select_recordable_versions(core, requests, is_retry=is_retry):
         body = _build_record_body(core, candidate)[0]
-        marker = find_marker(core, body) if files.get_version_path(body).exists() else None
+        marker = find_marker(core, body) if files.has_version_file(body) else None
         if marker and (mismatch := find_mismatch(marker, body, [body.start])) and mismatch.is_false:
             text = f"The file for this version of {body.asset} {mismatch.text}."
             raise RequestRefusedError("share_check_failed", text, hint="Run the step again.")

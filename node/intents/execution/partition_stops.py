@@ -75,7 +75,7 @@ def complete_resumptions(
     stopped = dict(share.stopped_partitions)
     for version_id in version_ids:
         version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
-        has_file = version.header.realm == PRODUCTION and files.get_version_path(version.body).exists()
+        has_file = version.header.realm == PRODUCTION and files.has_version_file(version.body)
         if has_file and stopped.get(version.body.partition) == "resuming":
             del stopped[version.body.partition]
     if stopped != share.stopped_partitions:

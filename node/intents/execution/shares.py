@@ -317,7 +317,7 @@ def offer_new_versions(
         ]
         causes += (_build_stopped_cause(coalition, version.body) for coalition in stopped)
         shared = [(coalition, counterpart) for coalition, counterpart in shared if coalition not in stopped]
-        if shared and not files.get_version_path(version.body).exists():
+        if shared and not files.has_version_file(version.body):
             causes.append(build_missing_file_cause(version.body))
             continue
         if shared and (
@@ -439,14 +439,14 @@ def _release_approved_versions(core: CoalitionCore, files: SharedFileStore, head
         return
     waiting = set(_list_recipients(core, head.asset))
     newest = get_version_record(core, head.actuation)
-    if files.get_version_path(newest.body).exists():
+    if files.has_version_file(newest.body):
         for member in sorted(waiting.difference(list_recipients_awaiting_approval(core.record_set, newest))):
             if _needs_release(core, newest, member) and not is_copied(core, newest, member):
                 _try_release(core, newest, member)
     for result in list(iter_partition_copy_statuses(core, head)):
         if result.state != "approved" or result.recipient not in waiting:
             continue
-        if files.get_version_path(result.version.body).exists() and not _try_release(
+        if files.has_version_file(result.version.body) and not _try_release(
             core, result.version, result.recipient
         ):
             waiting.remove(result.recipient)
