@@ -188,7 +188,9 @@ def _convert_exactly(column: Any) -> Any:
     dtype = column.type
     if _has_nanoseconds(column):
         return pd.arrays.ArrowExtensionArray(column)
-    if has_special_categories(dtype):
+    # Older releases of Arrow can't convert unsigned dictionary indices, which DuckDB uses for enums.
+    is_unsigned = pa.types.is_dictionary(dtype) and pa.types.is_unsigned_integer(dtype.index_type)
+    if has_special_categories(dtype) or is_unsigned:
         array = unify_categories(column)
         categories = pd.Index(convert_to_pandas(pa.table({"": array.dictionary}))[""]).rename(None)
         return pd.Categorical.from_codes(

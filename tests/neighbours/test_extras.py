@@ -38,14 +38,14 @@ TOOLS += ("dagster-polars", "psycopg", "pyiceberg")
 """The beginnings of the names of the further packages that these tests import."""
 UNUSED = ("dagster-dlt", "dagster-docker", "dbt-snowflake", "dbt-spark")
 CONTRACTS = {
-    "outputs": ["tests/test_output_contract.py"],
+    "outputs": ["tests/test_output_contract.py", "tests/sharing/test_file_checks.py"],
     "lakes": [
         "tests/steps/lakes",
         "tests/steps/python_api/test_step_lakes.py",
         "tests/dagster_bridge/gate/test_lake_tables.py",
     ],
     "pooling": ["tests/steps/pooling"],
-    "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark"],
+    "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark and not snowflake"],
 }
 PROTOBUF = [line for line in RANGES if line.startswith("protobuf")]
 LOWEST_TOOLS = ("grpcio-health-checking>=1.71", "moto>=5.2.7", "dagster-polars>=0.27.12", "polars>=1.31")
@@ -95,4 +95,6 @@ def test_contract_suite_passes_with_dependency_versions(choice, contract, tmp_pa
     options = ("-q", "--tb=short", "-W", "ignore", "-p", "no:anyio", f"--basetemp={tmp_path}")
     command = [folder / "python", "-P", "-m", "pytest", *options, *CONTRACTS[contract]]
     variables = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    # The other warehouses have their own dbt, so they would not test the versions in this environment.
+    del variables["COMITY_NEIGHBOURS"]
     subprocess.run(command, cwd=ROOT, env=variables, check=True)
