@@ -47,6 +47,8 @@ def test_violation_is_found_at_its_level_without_revealing_values(check, name):
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_whatever_comity_writes_is_accepted(check, name):
+    if name in ("UUIDs", "period categories") and pa.__version__.startswith("22."):
+        pytest.skip("The oldest supported Arrow can't write this type.")
     for frame in (FRAMES[name], FRAMES[name].head(1), FRAMES[name].head(0)):
         terms = {"columns": convert_to_arrow(frame).column_names, "obligations": []}
         table = restrict_table(frame, replace(PERMIT, **terms)).table
