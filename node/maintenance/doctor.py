@@ -8,6 +8,7 @@ This module defines the order of the checks, which are implemented in these modu
 - `node/maintenance/doctor_node_dir.py`: files and their contents.
 - `node/maintenance/doctor_machine.py`: clock, port, disk, store, and packages.
 - `node/maintenance/doctor_workers.py`: processes that run steps.
+- `node/maintenance/doctor_export_writers.py`: the workers that can write each export.
 - `node/maintenance/doctor_web_ui.py`: the web UI behind a proxy.
 - `node/maintenance/doctor_node.py`: responses from a running node.
 - `node/maintenance/stored_data_findings.py`: inspections, and records that may no longer describe the stored data.
@@ -37,6 +38,7 @@ from comity.node.maintenance import (
     doctor_web_ui,
     doctor_workers,
 )
+from comity.node.maintenance.doctor_export_writers import check_export_writers
 from comity.node.maintenance.doctor_findings import (
     CHECKS,
     Check,
@@ -161,6 +163,7 @@ def _run_coalition_checks(
         *doctor_node_dir.COALITION_CHECKS,
         *doctor_machine.CHECKS,
         *doctor_workers.CHECKS,
+        check_export_writers,
         check_restore,
         doctor_web_ui.check_web_ui,
         doctor_web_ui.check_login_provider,

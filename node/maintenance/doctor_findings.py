@@ -36,6 +36,7 @@ CHECKS: Final = (
     "environment",
     "port",
     "workers",
+    "export_writers",
     "separation",
     "page",
     "login",

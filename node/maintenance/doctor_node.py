@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
+from comity.node.client.export_schemas import ExportsResponse
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import format_truncated_list
@@ -466,6 +467,14 @@ def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
         yield build_ok_finding("shares", f"The node checks shared files against their permits.{more}")
 
 
+def fetch_exports(context: DoctorContext) -> ExportsResponse:
+    """Return the node's list of exports, which is requested only once because it is expensive to compute."""
+    if "exports" not in context.responses:
+        context.responses["exports"] = _create_client(context).list_exports()
+    exports: ExportsResponse = context.responses["exports"]
+    return exports
+
+
 def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Report closed exports that have undecided columns, and assets that may be exports without being declared.
 
@@ -476,7 +485,7 @@ def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
         yield build_skipped_finding("exports", _NODE_REQUIRED_MESSAGE)
         return
     try:
-        export_listing = _create_client(context).list_exports()
+        export_listing = fetch_exports(context)
     except NodeError as exc:
         yield build_skipped_finding("exports", f"Can't list the exports: {exc}")
         return

@@ -83,6 +83,7 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
     assert "a coalition of 1. Votes required for a decision: 1" in the(findings, "membership").sentence
     assert the(findings, "certificate").verdict == "ok"
     assert {finding.check for finding in findings if finding.verdict == "not tried"} == {
+        "export_writers",
         "epoch",
         "peer",
         "quorum",
