@@ -78,6 +78,7 @@ nav:
       - Run a node: operate.md
       - Kubernetes: kubernetes.md
       - Workload identity: workloads.md
+      - Separate exporter job: exporter.md
       - Remote access: remote-access.md
       - Troubleshooting: troubleshooting.md
       - Backup and recovery: recovery.md

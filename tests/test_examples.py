@@ -14,6 +14,7 @@ import duckdb
 import pandas as pd
 import pytest
 
+from exporter_example import assert_permit_applied, read_guide
 from in_process_nodes import build_clean_environment
 
 ROOT = Path(__file__).parents[1]
@@ -60,6 +61,13 @@ def test_dbt_example_builds_the_model_without_pii():
 
 
 @pytest.mark.slow
+def test_exporter_example_prints_documented_writers_and_applies_permit():
+    with run_example("exporter") as (work, output):
+        assert_permit_applied((work / "outbound/vendor.parquet").read_bytes())
+        assert read_guide("Check the setup", "console").splitlines()[1] in output.splitlines()
+
+
+@pytest.mark.slow
 def test_partners_example_sends_no_pii_to_the_institute():
     with run_example("partners") as (work, _):
         survival = pd.read_parquet(work / "institute/data/survival.parquet")
@@ -88,6 +96,9 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
         ("dagster/definitions.py", "quickstart.md"),
         ("dbt/clinic/models/partner_export.sql", "dbt.md"),
         ("dbt/clinic/seeds/schema.yml", "dbt.md"),
+        ("exporter/exporter/export.py", "exporter.md"),
+        ("exporter/exporter/export_dbt.py", "exporter.md"),
+        ("exporter/dbt/clinic/models/vendor.sql", "exporter.md"),
         ("partners/institute/survival.py", "share-data.md"),
     ],
 )

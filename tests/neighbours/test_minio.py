@@ -5,10 +5,8 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
 
 import dagster as dg
-import httpx
 import pandas as pd
 import pytest
 
@@ -17,8 +15,8 @@ from comity.dagster_bridge import govern
 from comity.steps.storage.disk.sealed_files import MAGIC
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.interfaces import FileError
+from minio_server import run_minio
 from ports import find_free_ports
-from proxies import run_proxy
 from s3_server import SECRET, create_s3_client, read_all_object_versions, set_versioning
 from script_clinic import run_copy_step, run_source_step
 from sealed_study import (
@@ -29,12 +27,11 @@ from sealed_study import (
     build_marked_table,
     create_sealed_study,
 )
-from study_coalitions import NORTH, build_asset_rule, run_study_harness, wait_until_truthy
-from third_party_environments import ROOT, install_conda_environment
+from study_coalitions import NORTH, build_asset_rule, run_study_harness
+from third_party_environments import ROOT
 from warehouse_clinic import CODE
 
 pytestmark = pytest.mark.xdist_group("minio")
-MINIO = "minio-server=2025.01.20"
 RULE = build_asset_rule(
     "released",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
@@ -50,29 +47,6 @@ with comity.step(outputs=["released"], home=home, store=store, code_root=code) a
 """A step that is killed when the parts of its copy have arrived."""
 
 
-@contextmanager
-def minio(folder, port):
-    """A server without a console, update checks or reports. Yields the options of `fsspec` for it."""
-    program, url = install_conda_environment("minio", MINIO) / "minio", f"http://127.0.0.1:{port}"
-    settings = dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
-    settings |= {"MINIO_ROOT_USER": "nobody", "MINIO_ROOT_PASSWORD": SECRET, "HOME": str(folder)}
-    command = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", folder / "objects"]
-
-    def is_ready():
-        with suppress(httpx.TransportError):
-            return httpx.get(f"{url}/minio/health/cluster", trust_env=False).is_success
-
-    with (
-        run_proxy({}) as nowhere,
-        subprocess.Popen(command, env=settings | {"HTTPS_PROXY": nowhere.url}) as server,
-    ):
-        try:
-            wait_until_truthy(is_ready)
-            yield {"endpoint_url": url, "key": "nobody", "secret": SECRET}
-        finally:
-            server.kill()
-
-
 @pytest.fixture(autouse=True)
 def only_given_keys(monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -81,7 +55,7 @@ def only_given_keys(monkeypatch):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with minio(tmp_path_factory.mktemp("minio"), *find_free_ports(1)) as options:
+    with run_minio(tmp_path_factory.mktemp("minio"), *find_free_ports(1)) as options:
         yield options
 
 
@@ -261,7 +235,7 @@ def test_outage_is_retryable_but_bad_credentials_and_missing_bucket_are_not(tmp_
             list(BucketExchange(address, options).iter_copy_names())
         return getattr(raised.value, "retryable", False)
 
-    with minio(tmp_path, *find_free_ports(1)) as options:
+    with run_minio(tmp_path, *find_free_ports(1)) as options:
         address = new_bucket(options, "outage")["exchange"]
         assert not is_retryable(address, options | {"secret": "mistyped"})
         assert not is_retryable("s3://missing/exchange", options)

@@ -1,0 +1,6 @@
+name: clinic
+profile: clinic
+flags:
+  send_anonymous_usage_stats: false
+seeds:
+  +meta: {dagster: {asset_key: [staging, patients]}}
