@@ -9,14 +9,17 @@ from __future__ import annotations
 import json
 import os
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 import pytest
 import yaml
 
 import comity
-from kubernetes_cluster import run_cluster, wait_for
+from exporter_example import MATERIALIZE, assert_permit_applied, build_pipeline_script, read_guide
+from kubernetes_cluster import PodResult, run_cluster, wait_for
 from kubernetes_dagster import FILES, Dagster
+from kubernetes_exporter import Exporter
 from kubernetes_organizations import Organization, build_script_container, create_study, read_blocks
 from system_tools import ROOT
 
@@ -40,6 +43,7 @@ with comity.step(inputs=["clinic.example/partner_export"], outputs=["survival"])
     step.write("survival", table)
 print(table.to_dict("list"))
 """
+DIRECT_UPLOAD = (FILES / "direct_upload.py").read_text()
 SHARED_TABLE = "{'ward': ['north', 'south'], 'days': [306, 12]}"
 
 
@@ -182,6 +186,63 @@ def test_other_image_cannot_write_export(cluster, study, tmp_path):
     assert_export_refused(study.clinic, digest, image="pipeline:other")
     result = study.clinic.run_script(WRITE.format("partner_export"))
     assert result.succeeded, result.log
+
+
+def assert_succeeded(result: PodResult) -> None:
+    assert result.succeeded, result.log
+
+
+def assert_failed(result: PodResult, reason: str) -> None:
+    assert not result.succeeded, result.log
+    assert reason in result.log
+
+
+def test_bypassing_pipeline_gets_no_unlisted_column_to_partner(study):
+    clinic = study.clinic
+    assert 'check_shares = "required"' in clinic.run_on_node("cat home/node.toml")
+    study.export()
+    before = clinic.list_records("actuation")
+
+    without_govern = (FILES / "pipeline/definitions.py").read_text().replace("= govern(", "= (")
+    assert_succeeded(clinic.run_script(without_govern + MATERIALIZE))
+    assert_failed(clinic.run_script(DIRECT_UPLOAD), "staged_column_not_permitted")
+
+    assert clinic.list_records("actuation") == before
+    study.assert_partner_reads_export()
+
+
+@pytest.fixture
+def exporter(study):
+    installed = Exporter(study.clinic)
+    try:
+        installed.install()
+        yield installed
+    finally:
+        study.clinic.trust_pods()
+
+
+def test_bypassing_pipeline_gets_no_unlisted_column_to_bucket(study, exporter):
+    assert_succeeded(exporter.run_as_pipeline(build_pipeline_script()))
+    assert_succeeded(exporter.run())
+    exported = exporter.read_outbound_bucket()
+    assert_permit_applied(exported["vendor.parquet"])
+
+    without_govern = build_pipeline_script("table['ward'] = table.name", is_governed=False)
+    assert_succeeded(exporter.run_as_pipeline(without_govern))
+    assert_failed(exporter.run(), "ReadRefused")
+    direct_upload = DIRECT_UPLOAD.replace("partner_export", "exports/vendor")
+    assert_failed(exporter.run_as_pipeline(direct_upload), "outside_of_token")
+    assert_failed(exporter.run_as_pipeline(read_guide("Check the setup", "python")), "PermissionError")
+
+    assert exporter.read_outbound_bucket() == exported
+    for account, action in product(
+        ("dagster", "dagster-runs"), ("create pods", "create jobs", "get secrets")
+    ):
+        question = f"kubectl auth can-i {action} -n exporter --as system:serviceaccount:dagster:{account}"
+        assert study.clinic.run(f"{question} || true").strip() == "no"
+    checks = json.loads(study.clinic.run_on_node("comity node doctor --json || true"))["checks"]
+    [writers] = [each for each in checks if "clinic.example/exports/vendor" in each.get("exports", ())]
+    assert (writers["tokens"], writers["workloads"]) == ([], ["exporter"])
 
 
 def test_held_run_starts_in_its_pod_once_approved(study):
