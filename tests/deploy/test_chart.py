@@ -76,6 +76,14 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesApi]:
         yield server
 
 
+def test_manual_requires_share_checks_but_chart_defaults_do_not() -> None:
+    assert read_values()["settings"]["check_shares"] == "required"
+    assert (
+        "check_shares"
+        not in yaml.safe_load((ROOT / "deploy/helm/comity/values.yaml").read_text())["settings"]
+    )
+
+
 def run_kubectl(api: KubernetesApi, line: str, folder: Path) -> str:
     command = line.replace("kubectl ", f"{require_program('kubectl')} --kubeconfig {api.kubeconfig} ")
     done = subprocess.run(
