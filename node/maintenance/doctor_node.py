@@ -439,6 +439,7 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
 def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Report the shared files in this coalition that the node hasn't checked against their permits."""
     if not context.is_responding or context.config is None:
+        yield build_skipped_finding("shares", _NODE_REQUIRED_MESSAGE)
         return
     try:
         name = context.responses["coalition"]["name"]

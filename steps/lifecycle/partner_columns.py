@@ -12,9 +12,10 @@ from comity.steps.lifecycle.errors import ReadRefused
 from comity.steps.storage.disk.large_files import LargeFile
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.interfaces import StoredVersion
-from comity.steps.tables.arrow import pa, pq, redact_errors, translate_parse_errors
+from comity.steps.tables.arrow import pa, redact_errors, translate_parse_errors
 from comity.steps.tables.csv_cells import read_csv_header
 from comity.steps.tables.frame_layout import list_index_candidates
+from comity.steps.tables.parquet_reader import ParquetReader
 
 
 def require_recorded_columns(version: StoredVersion[Any]) -> None:
@@ -40,6 +41,6 @@ def _read_columns(content: FormattedFile) -> tuple[list[str], list[str]]:
         if content.file_format == "csv":
             return read_csv_header(file.data), []
         source = file.opened.open_view() if isinstance(file, LargeFile) else pa.BufferReader(file.data)
-        schema = pq.ParquetFile(source).schema_arrow
+        schema = ParquetReader(source).footer_schema
     names = [field.name for field in schema if (field.name, field.type) != ("__index_level_0__", pa.int64())]
     return names, list_index_candidates(schema)

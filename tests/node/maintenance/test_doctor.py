@@ -84,6 +84,7 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
     assert the(findings, "certificate").verdict == "ok"
     assert {finding.check for finding in findings if finding.verdict == "not tried"} == {
         "export_writers",
+        "shares",
         "epoch",
         "peer",
         "quorum",

@@ -43,6 +43,7 @@ READERS = {
     "steps/tables/parquet_reader.py": "the reader",
     "steps/tables/csv_cells.py": "the reader",
     "steps/tables/csv_normalization.py": "the reader",
+    "steps/share_checks/uploaded_tables.py": "the node checks raw dictionary pages, and passes no value on",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
     "dagster_bridge/projects/table_discovery.py": "the first line of a seed, as dbt reads it",
