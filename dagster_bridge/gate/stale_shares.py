@@ -88,8 +88,9 @@ def _describe_removed_asset(served: ServedAsset) -> str:
     return (
         f"The node still serves {AssetName.from_id(served.asset).unescaped_path} to partners, but this code location"
         " no longer defines that asset, so partners are reading data that won't be updated. If you renamed the asset,"
-        " share it under its new name and notify your partners. To stop sharing the old asset, run:\n"
-        + format_share_command(served.asset, stop=True)
+        " first rename its entry in every policy, including your own, because its masks and filters don't follow it."
+        " Then share the new name, repeat any partition stops, and notify your partners."
+        " To stop sharing the old asset, run:\n" + format_share_command(served.asset, stop=True)
     )
 
 

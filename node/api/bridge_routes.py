@@ -78,6 +78,7 @@ from comity.node.derived_state import published_assets
 from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
+from comity.node.derived_state.exports import list_missing_own_entries
 from comity.node.derived_state.record_gaps import remember_view
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.table_reads import find_undeclared_assets
@@ -357,6 +358,7 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
         response.warnings.extend(track_new_versions(at.core, home, versions))
         if not is_shared():
             return response
+        response.warnings.extend(list_missing_own_entries(at.core, asset))
         try:
             for core in list_sharing_coalitions(at.core, asset):
                 coalition_home = at.with_core(core).dependencies.home

@@ -104,7 +104,7 @@ class UploadReceiver:
                         partial(files.verify_upload, upload, digest, salted=salted)
                     )
                     permitted = await self._load_permit(service, upload)
-                    level, checked = await self._check_file(received, permitted)
+                    level, checked = await self._check_file(service, received, permitted)
                     is_kept = await service.call(
                         uploads.accept_upload, service.core, files, received, permitted, level, checked
                     )
@@ -131,7 +131,7 @@ class UploadReceiver:
                     await trio.to_thread.run_sync(self._process.start)
 
     async def _check_file(
-        self, received: ReceivedFile, permitted: PermittedOutput
+        self, service: CoalitionService, received: ReceivedFile, permitted: PermittedOutput
     ) -> tuple[CheckLevel, CheckedFile | None]:
         is_full, header = self._files.requires_full_check, received.header
         if not _needs_check(permitted):
@@ -148,6 +148,7 @@ class UploadReceiver:
         job = FileCheckJob(str(received.path.absolute()), permitted, is_full, received.is_salted, key)
         result = await self._run_job(job)
         if result.checked is None:
+            await service.call(uploads.remember_rejection, service.core, received.upload)
             raise RequestRefusedError(result.code, result.message, hint=_HINTS.get(result.code, ""))
         return "full" if is_full else "basic", result.checked
 

@@ -96,8 +96,11 @@ class ShareState:
     """How the node checked the latest version's file: `full` with `check_shares = "required"`, `basic` without it,
     `not_needed` if the permit restricts nothing, or `none`. Null if the node has no such file.
     """
-    unchecked_files: int = 0
-    """The number of partitions whose latest file lacks the check that the node's settings now call for."""
+    unchecked_partitions: list[str] = field(default_factory=list[str])
+    """The partitions whose latest file lacks the check that the node's settings now call for. The key of an
+    unpartitioned asset is empty.
+    """
+    warnings: list[str] = field(default_factory=list[str])
     can_check: bool = False
     """Whether the node has the `tables` extra, which it needs in order to check files."""
     stopped_partitions: dict[str, StopStatus] = field(default_factory=dict[str, StopStatus])

@@ -18,6 +18,11 @@ def format_file_name(generation: int, digest: str, *, is_sealed: bool) -> str:
     return f"{generation}-{digest}{_SEALED_SUFFIX if is_sealed else ''}"
 
 
+def format_rejection_name(generation: int, start: bytes) -> str:
+    """Name the marker of an attempt whose file was rejected, and has been deleted."""
+    return f"{generation}-{start.hex()}.rejected"
+
+
 def parse_generation(name: str) -> int:
     number = name.partition("-")[0]
     return int(number) if number.isdecimal() else 0

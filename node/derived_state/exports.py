@@ -21,6 +21,7 @@ from comity.attestation.policy.releases import is_class_within
 from comity.node.client.export_detection import detect_export
 from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COMMAND, ExportKind, ExportTerms
 from comity.node.client.flag_names import is_contact_flag_name
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.export_entries import has_wildcard, is_default_entry
@@ -33,6 +34,7 @@ from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_col
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
+from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -113,6 +115,31 @@ def _is_explicit_export_decision(rule: AssetRule) -> bool:
     if is_class_within(rule.data_class, OUTGOING):
         return True
     return not is_default_entry(rule.pattern, rule.data_class) or bool(detect_export(path))
+
+
+def list_missing_own_entries(core: CoalitionCore, asset: str) -> list[str]:
+    """Warn if the organization's own policy protects other shares but has no entry for this one, as after a rename."""
+    warnings: list[str] = []
+    for own in (each for each in core.coalitions.list_active_cores() if each.is_sole_member):
+        entries = (bundle.find_asset_rule(asset) for bundle in own.policies)
+        if (governance := own.record_set.get_governance()) is None or any(
+            map(_is_explicit_export_decision, filter(None, entries))
+        ):
+            continue
+        shared = {name for each in core.coalitions for name in (*each.shares, *each.stopped_shares)}
+        if others := [
+            AssetName.from_id(name).unescaped_path
+            for name in sorted(shared)
+            if get_export_kind(governance, name)
+        ]:
+            name = AssetName.from_id(asset).unescaped_path
+            warnings.append(
+                f"{name} is shared, but your own policy ({own.name}) has no entry for it, so the masks, pseudonyms, and"
+                f" filters of {format_truncated_list(others)} don't apply to it. If you renamed an export, change its"
+                f" entry to pattern = {quote_toml_string(f'*/{name}')}. Otherwise, add an entry with that pattern. Then"
+                " publish the policy."
+            )
+    return warnings
 
 
 def get_column_allowlist(

@@ -15,7 +15,11 @@ import msgspec
 
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.node.client.share_schemas import CheckedFile, CheckLevel, list_unrecorded_columns
-from comity.node.client.shared_file_names import get_version_file_name, parse_generation
+from comity.node.client.shared_file_names import (
+    format_rejection_name,
+    get_version_file_name,
+    parse_generation,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.shares import get_transfer_media_type
@@ -37,6 +41,11 @@ class Mismatch(NamedTuple):
 def find_marker(core: CoalitionCore, version: MaterializationRecord) -> FileCheckRow | None:
     name = get_version_file_name(version)
     return core.coalitions.first.store.find(FileCheckRow, version.asset, version.partition, name)
+
+
+def was_upload_rejected(core: CoalitionCore, version: MaterializationRecord) -> bool:
+    name = format_rejection_name(version.generation, version.start)
+    return core.coalitions.first.store.find(FileCheckRow, version.asset, version.partition, name) is not None
 
 
 def find_mismatch(
@@ -85,14 +94,14 @@ def _get_marker_level(marker: FileCheckRow, *, is_closed: bool) -> CheckLevel:
     return "none" if is_closed and not marker.was_closed else cast("CheckLevel", marker.level)
 
 
-def count_unchecked_files(
+def list_unchecked_partitions(
     core: CoalitionCore,
     asset: str,
     has_file: Callable[[MaterializationRecord], bool],
     *,
     requires_full_check: bool,
-) -> int:
-    """Count the partitions whose latest file lacks the check that the node's settings call for."""
+) -> list[str]:
+    """List the partitions whose latest file lacks the check that the node's settings call for."""
     lacking, is_closed = (
         ("none", "basic") if requires_full_check else ("none",),
         is_closed_export(core, asset),
@@ -106,9 +115,10 @@ def count_unchecked_files(
         )
     heads = core.store.list_heads(asset, coalition=core.coalition)
     doubtful = [head.actuation for head in heads if not is_checked.get((head.partition, head.generation))]
-    return sum(
-        has_file(version.body) and get_check_level(core, version) in lacking
+    return sorted(
+        version.body.partition
         for version in core.record_set.get_all(doubtful, MaterializationRecord)
+        if has_file(version.body) and get_check_level(core, version) in lacking
     )
 
 
@@ -124,6 +134,8 @@ def _is_restricted(core: CoalitionCore, version: Version) -> bool:
 def explain_unserved_file(core: CoalitionCore, version: Version, *, requires_full_check: bool) -> str:
     """Return a clause that says why a version's file must not be sent to partners, or an empty string if it may be."""
     subject = f"the file of version {version.body.generation}"
+    if version.body.partition:
+        subject += f" of partition {version.body.partition}"
     if marker := find_marker(core, version.body):
         starts = {record.body.start for _, record in list_records_across_coalitions(core, version)}
         if mismatch := find_mismatch(marker, version.body, starts):

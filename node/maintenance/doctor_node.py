@@ -451,11 +451,12 @@ def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
         context.config.check_shares == "required",
         f"comity share --home {context.home.quoted_path}",
     )
+    yield from (build_warning_finding("shares", text) for share in shares for text in share.warnings)
     if not all(share.can_check for share in shares):
         effect = "rejects restricted files" if is_required else "shares files without checking them"
         text = f"The node {effect}, because it lacks the `tables` extra. Install it, and restart the node."
         yield build_warning_finding("shares", text)
-    if unchecked := [share.asset for share in shares if share.unchecked_files]:
+    if unchecked := [share.asset for share in shares if share.unchecked_partitions]:
         effect = (
             "withholds files that lack the required check"
             if is_required

@@ -29,11 +29,11 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
-from comity.node.derived_state.exports import get_column_allowlist
+from comity.node.derived_state.exports import get_column_allowlist, list_missing_own_entries
 from comity.node.derived_state.file_checks import (
-    count_unchecked_files,
     explain_unserved_file,
     get_check_level,
+    list_unchecked_partitions,
 )
 from comity.node.derived_state.results import VersionRecord, is_copied
 from comity.node.derived_state.shares import (
@@ -112,7 +112,10 @@ def get_share_state(
             "the asset is in audit mode, so its versions are not recorded. See `comity audit-mode`"
         )
     if core not in allowlists:
-        missing.append(f"the policy of {core.name} no longer covers {format_local_asset_name(core, asset)}")
+        missing.append(
+            f"the policy of {core.name} no longer covers {format_local_asset_name(core, asset)}, so new versions aren't"
+            " shared. To stop serving the existing ones, use --stop"
+        )
     if core.restore_state.find_unconfirmed_restore() is not None:
         missing.append(
             convert_error_to_cause(
@@ -131,6 +134,7 @@ def get_share_state(
         has_file=has_file,
         bytes_kept=files.compute_folder_size(files.get_folder(asset)),
         missing=missing,
+        warnings=list_missing_own_entries(core, asset),
         is_restricted=share.is_restricted,
     )
     return _add_file_checks(core, files, state, newest if has_file else None)
@@ -139,10 +143,10 @@ def get_share_state(
 def _add_file_checks(
     core: CoalitionCore, files: SharedFileStore, state: ShareState, newest: VersionRecord | None
 ) -> ShareState:
-    unchecked = count_unchecked_files(
+    unchecked = list_unchecked_partitions(
         core, state.asset, files.has_version_file, requires_full_check=files.requires_full_check
     )
-    state = replace(state, unchecked_files=unchecked, can_check=files.can_check)
+    state = replace(state, unchecked_partitions=unchecked, can_check=files.can_check)
     if newest is None:
         return state
     if text := explain_unserved_file(core, newest, requires_full_check=files.requires_full_check):

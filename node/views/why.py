@@ -56,7 +56,7 @@ from comity.node.derived_state.record_lookup import (
     list_asset_heads,
 )
 from comity.node.derived_state.relations import find_version_relation
-from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.derived_state.shares import is_partition_stopped
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
@@ -237,7 +237,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
     }
     if newest is not None and (relation := find_version_relation(core, newest)):
         response["relation"] = relation.describe()
-    if newest is not None and list_sharing_coalitions(core, newest.body.asset):
+    if newest is not None and not is_partition_stopped(core, newest.body.asset, newest.body.partition):
         response["share_check"] = get_check_level(core, newest)
     return _add_stored_data(core, subject, response)
 

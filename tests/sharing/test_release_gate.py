@@ -62,10 +62,8 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
     assert study.read().equals(previous)
     assert get_status(study) == ("full", ["ok"])
 
-    # A version without a file is still recorded.
-    write.record()
-    assert list_read_errors(study) == ["shared_file_missing"]
-    DirectWrite(study.north.bridge).upload(to_csv(GOOD)).record()
+    assert get_error_code(write.record) == "share_check_failed"
+    write.upload(to_csv(GOOD)).record()
     assert study.read().equals(GOOD)
 
 
@@ -76,8 +74,9 @@ def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
     # Only the organization's own coalition closes the export.
     here.create_coalition("home", [study.north], build_policy())
     write = DirectWrite(study.north.bridge)
-    assert get_error_code(write.upload, wide) == "staged_column_not_permitted"
+    write.fields = early.fields
     assert get_error_code(write.record) == "share_check_failed"
+    assert get_error_code(write.upload, wide) == "staged_column_not_permitted"
 
     write.upload(to_parquet(GOOD)).upload(to_parquet(GOOD))
     for claim in ({"columns": ["ward"]}, {"rows": 1, "columns": []}, {"media_type": "text/csv"}, {"size": 1}):
@@ -165,6 +164,17 @@ def test_index_that_a_projects_store_drops_is_still_shared(here):
     assert study.read().equals(GOOD[["ward", "days"]])
 
 
+def test_share_that_lacks_the_own_policys_protections_is_reported(here):
+    study = create_shared_study(here, build_policy("open"))
+    here.create_coalition(
+        "home", [study.north], build_policy_toml({"*/released": EXPORT, "*/**": "internal"})
+    )
+    assert study.north.comity("share", "released")[0]["warnings"] == []
+    study.north.comity("share", "released", "--stop")
+    (warning,) = study.north.comity("share", "renamed")[0]["warnings"]
+    assert warning in DirectWrite(study.north.bridge, "renamed").upload(to_csv(GOOD)).record().warnings
+
+
 @contextmanager
 def pause_check(write):
     """Upload a compliant file, and yield the ID of the suspended process that checks it, with the upload's outcome."""
@@ -199,7 +209,7 @@ def test_interrupted_check_exposes_nothing_and_votes_continue(here):
         assert outcome.result()
     assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
 
-    write.client = study.north.bridge
+    write = DirectWrite(study.north.bridge)
     with pause_check(write) as (_, outcome):
         write.record()
         assert list_read_errors(study) == ["shared_file_missing"]

@@ -168,7 +168,8 @@ def _format_share(state: ShareState) -> Iterator[str]:
             f"  The node has version {state.generation}, and stores {state.bytes_kept:,} bytes for this"
             " asset."
         )
-        yield "  Any recipients you add can also fetch this version."
+        if not state.missing:
+            yield "  Any recipients you add can also fetch this version."
     elif state.bytes_kept:
         yield (
             f"  The node has no file for the latest version. It stores {state.bytes_kept:,} bytes of other"
@@ -186,6 +187,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
     else:
         yield "  This share does not restrict onward sharing. To restrict it, use --to."
     yield from _format_stopped_partitions(state)
+    yield from (f"  Warning: {warning}" for warning in state.warnings)
     yield from (f"  Missing: {message}" for message in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."
@@ -194,12 +196,14 @@ def _format_share(state: ShareState) -> Iterator[str]:
 
 
 def _format_file_checks(state: ShareState) -> Iterator[str]:
+    from comity.node.client.problems import format_truncated_list
     from comity.node.messages.stored_data import describe_share_check
 
     if state.check:
         yield describe_share_check(state.check)
-    if state.unchecked_files:
-        yield f"Files that lack the node's check: {state.unchecked_files:,}. For advice, run `comity node doctor`."
+    if keys := state.unchecked_partitions:
+        which = f"these partitions again: {format_truncated_list(keys)}" if any(keys) else "the asset again"
+        yield f"Some files lack the check that the node's settings call for. Materialize {which}."
 
 
 def _add_coalition_option(message: str, state: ShareState) -> str:

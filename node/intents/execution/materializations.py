@@ -39,7 +39,7 @@ from comity.node.client.step_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
-from comity.node.derived_state.file_checks import find_marker, find_mismatch
+from comity.node.derived_state.file_checks import find_marker, find_mismatch, was_upload_rejected
 from comity.node.derived_state.permit_use import (
     get_committed_partitions,
     require_version_slot_free,
@@ -174,6 +174,11 @@ def _require_matching_files(
     for candidate in _select_recordable_versions(core, requests, is_retry=is_retry):
         body = _build_record_body(core, candidate)[0]
         marker = find_marker(core, body) if files.has_version_file(body) else None
+        if marker is None and candidate.existing_record is None and was_upload_rejected(core, body):
+            text = f"The node rejected the file for this version of {body.asset}."
+            raise RequestRefusedError(
+                "share_check_failed", text, hint="Upload a file that complies with the permit."
+            )
         if marker and (mismatch := find_mismatch(marker, body, [body.start])) and mismatch.is_false:
             text = f"The file for this version of {body.asset} {mismatch.text}."
             raise RequestRefusedError("share_check_failed", text, hint="Run the step again.")

@@ -14,6 +14,7 @@ import msgspec
 from comity.attestation.evaluation.claims import iter_permitted_partitions
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import CheckedFile, CheckLevel
+from comity.node.client.shared_file_names import format_rejection_name, parse_generation
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import require_governance
@@ -69,6 +70,17 @@ def is_upload_complete(core: CoalitionCore, files: SharedFileStore, upload: Uplo
     return any(is_complete(files.get_final_path(upload, digest, is_sealed=each)) for each in (False, True))
 
 
+def remember_rejection(core: CoalitionCore, upload: Upload) -> None:
+    """Keep an attempt from being recorded without a file, because the node has seen that its output is invalid."""
+    for _, start in list_starts_across_coalitions(
+        *require_own_start_record(core, upload.start), upload.partition
+    ):
+        name = format_rejection_name(upload.generation, start.id)
+        core.coalitions.first.store.save(
+            FileCheckRow(upload.asset, upload.partition, name, start.id, 0, "none", b"")
+        )
+
+
 def accept_upload(
     core: CoalitionCore,
     files: SharedFileStore,
@@ -94,7 +106,8 @@ def accept_upload(
     description = msgspec.json.encode(checked) if checked else b""
     with store.open_batch(durable=True):
         for marker in store.find_all(FileCheckRow, upload.asset, upload.partition):
-            if not received.final_path.with_name(marker.name).exists():
+            is_earlier = parse_generation(marker.name) < upload.generation
+            if is_earlier and not received.final_path.with_name(marker.name).exists():
                 store.delete(FileCheckRow, marker.asset, marker.partition, marker.name)
         store.save(
             FileCheckRow(
