@@ -5,7 +5,6 @@ This module also reports in a results file what was built for each model.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -19,9 +18,9 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
 from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
-from comity.node.sql_tracing.selected_columns import find_column_references
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt import error_hints
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
@@ -48,7 +47,7 @@ from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.enforcement.export_checks import require_allowlist
-from comity.steps.enforcement.obligations import has_value_obligations, needs_pii_scan
+from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND
@@ -326,32 +325,11 @@ class PermitEnforcer:
         )
 
     def explain_untestable_column(self, test: DbtModel) -> str:
-        """Explain that a data test reads a withheld column, or return an empty string if it doesn't.
-
-        The column may still exist with only nulls, so the test's query wouldn't fail.
-        """
         with self._lock:
             built = [self._results.read_latest().get(parent) for parent in test.parents]
-        if test.is_unit_test or not any(result and result.columns_withheld for result in built):
-            return ""
-        # A name may also belong to another of the test's tables, whose column must still be tested.
-        available = {name.casefold() for result in built if result for name in result.columns}
-        read = find_column_references(test.sql, test.engine.parser) - available if all(built) else set[str]()
-        return "; ".join(
-            self._describe_withheld_column(result.model, column)
-            for result in filter(None, built)
-            for column in result.columns_withheld
-            if column.casefold() in read
-        )
-
-    def _describe_withheld_column(self, model: str, column: str) -> str:
-        return f"the permit for {self._plan.models[model].asset} withholds column {column!r}"
+        return error_hints.explain_untestable_column(test, built, self._plan.models)
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
-        """Explain how a permit may have caused a dbt error, or return an empty string if there is no explanation.
-
-        The explanation lists the columns that appear in the error and that were withheld from the model or its parents.
-        """
         state = self._states.get(model.id)
         if state is not None and state.problem:
             return ""
@@ -364,26 +342,7 @@ class PermitEnforcer:
             withheld = {parent: built[parent].columns_withheld for parent in parents if parent in built}
             if state is not None:
                 withheld[model.id] = sorted(state.withheld.columns)
-        hints = [
-            self._describe_withheld_column(name, column)
-            for name, columns in withheld.items()
-            for column in columns
-            if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
-        ]
-        permitted = self._plan.models.get(model.id)
-        if permitted is not None and permitted.columns and model.reads_itself and "column" in str(error):
-            hints.append(
-                f"{permitted.asset} reads its own table, which contains only the columns that its permit"
-                " allows"
-            )
-        is_changed = withheld.get(model.id) or (permitted is not None and has_value_obligations(permitted))
-        if is_changed and "constraint" in str(error).lower():
-            hints.append(
-                "a withheld or masked column may violate a constraint. If so, remove that constraint. A"
-                " failed build leaves any existing table in place, including the protected values that it"
-                " contains"
-            )
-        return "; ".join(hints)
+        return error_hints.explain_error(model, error, withheld, self._plan.models)
 
     def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
         """Return the pseudonym keys and filter lists that are needed to apply a model's permit.
