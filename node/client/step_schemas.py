@@ -636,9 +636,9 @@ class ReadResponse:
     """
     columns: list[str] = field(default_factory=list[str])
     """For a partner's version, the columns in its record. Reject a file that has any others, unless this is empty."""
-    index_columns: list[str] | None = field(default_factory=list[str])
-    """The columns that such a file may also have as its index, because the record describes a store that may drop an
-    index. Null if the permit allows any name.
+    index_permit: PermittedOutput | None = None
+    """The version's permit, if its record describes a store that may drop an index. The file may then also begin with
+    columns that this permit allows.
     """
 
 

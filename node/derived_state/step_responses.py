@@ -9,7 +9,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+import msgspec
+
 from comity.attestation.evaluation.claims import (
+    PermittedPartition,
     collect_outcome_causes,
     get_outcomes_by_member,
     get_unpermitted_outcome_kind,
@@ -360,6 +363,17 @@ def build_outputs_from_claims(
             for index in sorted(convert_ranges_to_indices(claim.extent.items))
         )
     return outputs
+
+
+def build_partition_output(
+    permitted: PermittedPartition, governance: Governance | None = None
+) -> PermittedOutput:
+    """Convert one partition of a permit, without converting the thousands that may have the same terms."""
+    first = permitted.claim.extent.items[0][0]
+    extent = msgspec.structs.replace(permitted.claim.extent, items=((first, first),))
+    claim = msgspec.structs.replace(permitted.claim, extent=extent)
+    (output,) = build_outputs_from_claims(permitted.intent, [claim], governance)
+    return replace(output, partition=permitted.item.partition)
 
 
 def _list_exempt_columns(governance: Governance, asset: str) -> list[str]:

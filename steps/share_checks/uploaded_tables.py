@@ -24,7 +24,9 @@ class UploadedParquet:
         self._open_view, self.size = open_view, open_view().seek(0, os.SEEK_END)
         self.metadata = pq.read_metadata(open_view())
         self.schema = self.open_reader().schema_arrow
-        self.row_groups = list(map(self.metadata.row_group, range(self.metadata.num_row_groups)))
+        self.row_groups: list[Any] = [
+            self.metadata.row_group(number) for number in range(self.metadata.num_row_groups)
+        ]
         self.rows = sum(group.num_rows for group in self.row_groups)
 
     def open_reader(self, **options: Any) -> Any:

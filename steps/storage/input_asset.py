@@ -211,7 +211,7 @@ def _attach_record_details(version: StoredVersion[C], response: ReadResponse) ->
         rows=response.rows,
         actuation=response.actuation,
         recorded_columns=response.columns,
-        index_columns=response.index_columns,
+        index_permit=response.index_permit,
     )
 
 

@@ -185,7 +185,7 @@ class StoredVersion(Generic[C]):
         fetched: whether the content is a file that the writer's node sent.
         unfiltered: for a directory, a second digest and size that also cover the files that macOS Finder or Windows
             Explorer added. Records from Comity 0.5.0 and earlier included those files.
-        recorded_columns, index_columns: as `columns` and `index_columns` in the node's `ReadResponse`.
+        recorded_columns, index_permit: as `columns` and `index_permit` in the node's `ReadResponse`.
     """
 
     content: C
@@ -202,7 +202,7 @@ class StoredVersion(Generic[C]):
     fetched: bool = False
     unfiltered: tuple[str, int] | None = None
     recorded_columns: Sequence[str] = ()
-    index_columns: Sequence[str] | None = ()
+    index_permit: PermittedOutput | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

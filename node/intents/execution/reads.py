@@ -35,6 +35,7 @@ from comity.node.derived_state.assets import list_unrecorded_coalitions, resolve
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps
 from comity.node.derived_state.shares import get_transfer_media_type
+from comity.node.derived_state.step_responses import build_partition_output
 from comity.node.derived_state.versions import (
     get_producing_run,
     is_adopted,
@@ -247,6 +248,8 @@ def _compare_with_record(
         keys = list(version.body.pseudonym_keys)
         return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
     has_counted_rows = content.bound_by != "nothing" and (bool(content.columns) or not request.fetched)
+    is_from_own_store = request.fetched and version.body.shared is not None
+    permitted = find_permitted_partition(version.body, core.record_set.get) if is_from_own_store else None
     needs_sidecar = version.member == core.identity.member and not request.sidecar
     return ReadResponse(
         admitted=True,
@@ -257,19 +260,8 @@ def _compare_with_record(
         columns=list(map(unescape_column_name, content.columns))
         if version.member != core.identity.member
         else [],
-        index_columns=_list_permitted_columns(core, version.body)
-        if request.fetched and version.body.shared
-        else [],
+        index_permit=build_partition_output(permitted) if permitted else None,
     )
-
-
-def _list_permitted_columns(core: CoalitionCore, version: MaterializationRecord) -> list[str] | None:
-    """Return the columns that a version's permit lists, or `None` if it allows every name."""
-    permitted = find_permitted_partition(version, core.record_set.get)
-    if permitted is None:
-        return []
-    names = list(map(unescape_column_name, permitted.list_allowed_columns()))
-    return names if names or permitted.get_withheld_keys() else None
 
 
 def _explain_mismatch(

@@ -19,7 +19,7 @@ from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.file_checks import is_closed_export
-from comity.node.derived_state.step_responses import build_outputs_from_claims
+from comity.node.derived_state.step_responses import build_partition_output
 from comity.node.intents.deciding.joint_decision import intersect_output_permissions
 from comity.node.intents.execution.materializations import list_starts_across_coalitions
 from comity.node.intents.execution.shares import authorize_upload, require_own_start_record
@@ -51,12 +51,7 @@ def _build_permitted_output(core: CoalitionCore, start: Start, partition: str) -
         if intent and permit
         else ()
     ):
-        # A claim has the same terms for all of its partitions, of which there may be thousands.
-        first = permitted.claim.extent.items[0][0]
-        extent = msgspec.structs.replace(permitted.claim.extent, items=((first, first),))
-        claim = msgspec.structs.replace(permitted.claim, extent=extent)
-        (output,) = build_outputs_from_claims(permitted.intent, [claim], require_governance(core))
-        return replace(output, partition=partition)
+        return build_partition_output(permitted, require_governance(core))
     raise RequestRefusedError("not_permitted", f"The permit does not cover {start.asset}.")
 
 
