@@ -39,6 +39,9 @@ def install_shortcuts() -> None:
         coalition_file._parse_coalition_file_cached.__wrapped__
     )
     cedarpy.policies_to_json_str = functools.lru_cache(1_024)(cedarpy.policies_to_json_str)
+    if flags := sys.modules.get("dbt_common.behavior_flags"):
+        # For a log label, each dbt adapter would search all loaded modules for every frame on the stack.
+        flags.BehaviorFlagRendered._default_source = staticmethod(lambda: "Unknown")
     # Ed25519 is deterministic, and all nodes in a test verify the same records. Failed verifications are not cached.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
