@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from comity.dagster_bridge.introspection.instance import find_finished_runs
 from comity.dagster_bridge.stored_data.predicted_permits import PermitPrediction
 from comity.dagster_bridge.stored_data.project import (
     PARTNER_REASON,
@@ -85,13 +86,16 @@ class _Inspection:
                 self.results[selected] = _inspect_partition(selected, prediction)
                 results[selected.name] = selected
         for name in self.project.records.report_inspections(
-            [self.results[each] for each in results.values()]
+            [self.results[each] for each in results.values()],
+            lambda runs: [run.run_id for run in find_finished_runs(self.project.instance, runs)],
         ):
             # A write explains a changed or unreadable table, but not a violation, and it may have been killed.
             if self.results[results[name]].status in ("changed", "unreadable"):
                 del self.results[results[name]]
                 self.being_written.add(results[name].asset)
-                self.skipped[results[name].asset] = "a step was writing it during the inspection"
+                self.skipped[results[name].asset] = (
+                    "a step was writing it during the inspection, or started to and never reported a result"
+                )
 
     def build_report(self, left_out: list[SkippedAsset]) -> InspectionReport:
         by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
+import msgspec
+
 from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.evaluation.claims import list_columns_outside_extent
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds, CompiledPolicy, Governance
@@ -150,7 +152,7 @@ def find_added_restrictions(
             tuple(
                 new
                 for new in required
-                if not any(_satisfies_obligation(old, new) for old in applied_obligations)
+                if not any(satisfies_obligation(old, new) for old in applied_obligations)
             )
         ),
     )
@@ -160,14 +162,43 @@ def would_withhold(
     record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
     """Check whether this coalition's policies would withhold any part of a version that it never voted on."""
+    return _find_all_restrictions(record_set, governance, version, intent) != AddedRestrictions()
+
+
+def find_restrictions_under_name(
+    record_set: RecordSet,
+    governance: Governance,
+    version: VersionRecord,
+    asset: str,
+    columns: tuple[str, ...],
+) -> AddedRestrictions:
+    """Return everything that `governance` would withhold from a version if it had the given name and columns."""
+    intent, change = record_set.get(version.body.intent, Intent), msgspec.structs.replace
+    if intent is None:
+        return AddedRestrictions(refuses=True, columns=columns)
+    groups = tuple(
+        change(group, asset=asset) for group in intent.body.classes if group.asset == version.body.asset
+    )
+    intent = replace(intent, body=change(intent.body, classes=groups))
+    content = change(version.body.content, columns=columns)
+    version = replace(version, body=change(version.body, asset=asset, content=content))
+    return _find_all_restrictions(record_set, governance, version, intent)
+
+
+def _find_all_restrictions(
+    record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
+) -> AddedRestrictions:
     outcomes = _evaluate_version(record_set, governance, version, intent, ())
-    obligations = [
-        obligation for outcome in outcomes for obligation in _split_obligations_by_column(outcome, version)
-    ]
-    columns = _collect_excluded_columns(outcomes, version) | _find_unlisted_columns(
+    withheld = _collect_excluded_columns(outcomes, version) | _find_unlisted_columns(
         governance, None, version, intent
     )
-    return bool(_has_refusal(outcomes) or obligations or columns)
+    return AddedRestrictions(
+        _has_refusal(outcomes),
+        tuple(name for name in version.body.content.columns if name in withheld),
+        merge_reasons(
+            tuple(each for outcome in outcomes for each in _split_obligations_by_column(outcome, version))
+        ),
+    )
 
 
 def _find_unlisted_columns(
@@ -230,7 +261,7 @@ def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> It
             yield Obligation(obligation.code, {**other_parameters, "column": column})
 
 
-def _satisfies_obligation(applied: Obligation, required: Obligation) -> bool:
+def satisfies_obligation(applied: Obligation, required: Obligation) -> bool:
     """Check whether the obligation `applied` withheld all that `required` would. A larger threshold withholds more."""
     if applied.code == FIXED and required.code in REPLACEMENTS:
         return applied.parameters.get("column") == required.parameters.get("column")

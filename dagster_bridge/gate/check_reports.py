@@ -21,7 +21,7 @@ from comity.dagster_bridge.introspection.step_facts import (
 )
 from comity.node.client import CheckRequest, NodeClient, NodeError
 from comity.protocol.serialization.name_escaping import AssetPartitionKey, unescape_asset_names
-from comity.steps.lifecycle.errors import build_node_unavailable_error
+from comity.steps.lifecycle.errors import build_node_access_error
 from comity.steps.tables.formats import build_unwritable_error
 
 CHECK_NAME_MAX: Final = 255
@@ -130,7 +130,7 @@ class CheckReporter:
         except NodeError as exc:
             if not request.passed:
                 what = f"Cannot record that check {request.check} failed for {request.asset}"
-                raise build_node_unavailable_error(what, exc) from exc
+                raise build_node_access_error(what, exc) from exc
             if context is not None:
                 # The run can continue, because a passed check doesn't block anything.
                 context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)

@@ -19,7 +19,7 @@ from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
 from comity.dagster_bridge.introspection.export_detection import get_dbt_manifest
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import get_step_outputs_and_ancestors
-from comity.node.client import NodeClient, NodeError
+from comity.node.client import InvalidTokenError, NodeClient, NodeError, NodeUnreachableError
 from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
 from comity.protocol.errors import ConfigError
@@ -51,6 +51,8 @@ def build_dbt_guard(
             get_client(), RelationsRequest(sorted({*outputs, *(each.name for each in assets)}), realm=preview)
         )
     except (NodeError, ConfigError) as exc:
+        if isinstance(exc, NodeUnreachableError | InvalidTokenError) and get_client().is_worker:
+            raise
         context.log.warning(
             "Comity: Cannot check whether renamed dbt models would lose their protections: %s", exc
         )

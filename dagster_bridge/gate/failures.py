@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 import msgspec
 
-from comity.node.client import CodedReason
+from comity.node.client import CodedReason, NodeError
 from comity.protocol.errors import ComityError
 from comity.steps.lifecycle import errors
 from comity.steps.tables.formats import as_sentence
@@ -148,8 +148,8 @@ def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
     A retry policy retries the failure only if the outcome is `unavailable`.
     """
     causes: Sequence[Mapping[str, object]] = serialize_reasons(error.causes)
-    if isinstance(error, errors.NodeUnavailable):
-        # The description already contains the message, and programs compare this value as a whole.
+    if isinstance(error, errors.NodeUnavailable) or "hint" in error.details:
+        # The description of a node access error contains the message, and programs compare this value as a whole.
         causes = [{"code": code} for code in error.codes]
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(error.outcome),
@@ -173,8 +173,11 @@ def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
 
 @contextlib.contextmanager
 def raise_as_dagster_failures() -> Generator[None]:
-    """Re-raise Comity's step errors as Dagster failures. Use this on any function that Dagster calls."""
+    """Re-raise step errors and node errors as Dagster failures. Use this on any function that Dagster calls."""
     try:
         yield
     except errors.StepError as error:
         raise to_dagster_failure(error).with_traceback(error.__traceback__) from error.__cause__
+    except NodeError as error:
+        failure = errors.translate_node_error(errors.StepRefused, "A request to the node failed", error)
+        raise to_dagster_failure(failure) from error

@@ -82,11 +82,12 @@ from comity.node.client import (
     StepResponse,
     WorkerAccess,
 )
+from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
-from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepRefused, build_node_unavailable_error
+from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepRefused, build_node_access_error
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
@@ -110,7 +111,7 @@ from comity.steps.node_access.launch_tickets import (
 )
 from comity.steps.node_access.node_location import NO_NODE_MESSAGE, NodeLocation, create_node_client
 from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, PREVIEW_VARIABLE
-from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.node_access.retrying_client import RetryingClient, with_worker_retries
 from comity.steps.project_stores.stored_content import DataLocation
 
 if TYPE_CHECKING:
@@ -234,7 +235,8 @@ class Gate:
         if "dagster_dbt/select" in context.op_def.tags and not is_in_test_mode(context):
             from comity.dagster_bridge.gate.dbt_declarations import warn_about_ineffective_declarations
 
-            warn_about_ineffective_declarations(context, self.get_client, self.options.weak_signs)
+            get_client = self.get_waiting_client if step is None else lambda: step.client
+            warn_about_ineffective_declarations(context, get_client, self.options.weak_signs)
         audit_step = self.get_audit_mode_step(context)
         return StepResultInspector(
             context, step, self.is_any_governed, audit_step.client if audit_step else None
@@ -281,6 +283,7 @@ class Gate:
             _downgrade_run_outcome(context, step.response.outcome)
         return output
 
+    @raise_as_dagster_failures()
     def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Return the command to run in place of a step's dbt command, so that the step's permit is enforced."""
         step = self.get_governed_step(context)
@@ -304,7 +307,7 @@ class Gate:
             command,
             self.options.definitions,
             governed,
-            self.get_client,
+            self.get_waiting_client,
             self.resolve_options(context).preview,
         )
         cached = self._get_cached_decision(context)
@@ -454,6 +457,10 @@ class Gate:
                 )
         return self._client
 
+    def get_waiting_client(self) -> NodeClient:
+        """Return a client that waits during an outage if this is a worker. Sensors and failure reports don't wait."""
+        return with_worker_retries(self.get_client())
+
     def is_any_governed(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
         """Check whether any of `assets` is governed, according to the list of governed assets that the node keeps.
 
@@ -465,6 +472,7 @@ class Gate:
 
         Raises:
             `ConfigError`: if the list can't be read.
+            `NodeError`: if a worker's request fails.
         """
         governed = read_governed_assets(self.options.home)
         return None if governed is None else governed.is_enforced_for_step(outputs, assets)
@@ -538,14 +546,18 @@ class Gate:
         """
         step_key, started_at = context.step.key, self._clock()
         options = self.resolve_options(context)
+        if isinstance(options.home, WorkerAccess) and facts.has_no_assets:
+            # No policy can cover this step, so it doesn't have to wait during an outage.
+            return None
 
         def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
             text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
             context.log.info(text, facts.request.step, remaining_s, needs, response.intent[:INTENT_ID_CHARS])
 
         try:
+            outage_wait_s = resolve_outage_wait(options.wait_max_s)
             client = RetryingClient(
-                self.get_client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
+                self.get_client(), outage_wait_s, self._clock, self._pause, context.log.warning
             )
             request, code = attach_sources(
                 self._build_step_request(facts, options),
@@ -560,12 +572,12 @@ class Gate:
             if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.ancestors):
                 return None
             error_prefix = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
-            raise build_node_unavailable_error(error_prefix, exc) from exc
+            raise build_node_access_error(error_prefix, exc) from exc
         except NodeError as exc:
             if not isinstance(exc, DENIAL_ERRORS) and self._is_in_audit_mode(facts):
                 return None
             raise build_submission_error(step_key, exc) from exc
-        self._check_shares(context, options, response)
+        self._check_shares(context, client, options, response)
         if response.in_audit_mode:
             self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)
         if response.outcome == "ungoverned" and not response.governed_inputs:
@@ -590,20 +602,20 @@ class Gate:
             # The step's retry policy sees the failure, but the run's retry policy reads the tags.
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
-        raise build_not_permitted_error(step_key, response, self._clock() - started_at, _REEXECUTE_HINT)
+        raise build_not_permitted_error(step_key, response, client.clock() - started_at, _REEXECUTE_HINT)
 
     def _check_shares(
-        self, context: StepExecutionContext, options: GateOptions, response: StepResponse
+        self, context: StepExecutionContext, client: NodeClient, options: GateOptions, response: StepResponse
     ) -> None:
         if response.lists_served_assets and options.definitions and not (options.preview or response.apart):
             from comity.dagster_bridge.gate.stale_shares import warn_about_stale_shares
 
             project = options.location or str(options.entry or options.code.root)
-            warn_about_stale_shares(context, self.get_client(), options.definitions, project)
+            warn_about_stale_shares(context, client, options.definitions, project)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
         """Check whether all of a step's outputs are in audit mode, where a node fault must not stop the step."""
-        with contextlib.suppress(ConfigError):
+        with contextlib.suppress(ConfigError, NodeError):
             governed = read_governed_assets(self.options.home)
             return governed is not None and governed.are_all_in_audit_mode(facts.output_assets)
         return False

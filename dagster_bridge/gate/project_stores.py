@@ -295,6 +295,7 @@ class ProjectStores:
             step.checks.require_no_blocking_failure(name)
             self._open_databases[run_and_step] = open_duckdb_connection(manager, context, output)
             managed.prepare_result()
+            managed.require_recordable()
         except UnwritableError as exc:
             text = f"{name} was not written: {exc}"
             if exc.cause.code == NOT_ENFORCEABLE:

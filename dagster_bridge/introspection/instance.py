@@ -36,6 +36,7 @@ from dagster._serdes import ConfigurableClass, ConfigurableClassData
 from dagster_shared.error import SerializableErrorInfo
 
 from comity.dagster_bridge.introspection.internals import get_code_location_name
+from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from dagster._core.workspace.context import BaseWorkspaceRequestContext
@@ -85,12 +86,19 @@ ACTIVE_STATUSES: Final = tuple(
 def open_project_instance() -> dg.DagsterInstance:
     """Return the project's Dagster instance, which tracks the project's partitions.
 
-    If `DAGSTER_HOME` is not set, return an empty, ephemeral instance.
+    If `DAGSTER_HOME` is not set, return an empty, ephemeral instance. If it is invalid, raise `ConfigError`.
     """
     instance_class: Any = dg.DagsterInstance
-    return cast(
-        "dg.DagsterInstance", instance_class.get() if is_dagster_home_set() else instance_class.ephemeral()
-    )
+    try:
+        return cast(
+            "dg.DagsterInstance",
+            instance_class.get() if is_dagster_home_set() else instance_class.ephemeral(),
+        )
+    except dg.DagsterError as exc:
+        raise ConfigError(
+            f"Cannot open the Dagster instance: {str(exc).strip().removesuffix('.')}. DAGSTER_HOME must contain the"
+            " dagster.yaml that your runs use. In a Kubernetes run pod, mount that file there."
+        ) from exc
 
 
 def load_graph_and_metadata(

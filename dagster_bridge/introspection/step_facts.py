@@ -59,6 +59,10 @@ class StepFacts:
     """The assets that the whole run is going to materialize."""
 
     @property
+    def has_no_assets(self) -> bool:
+        return not (self.request.outputs or self.request.inputs or self.request.checks or self.run_assets)
+
+    @property
     def output_assets(self) -> frozenset[str]:
         return frozenset(output.asset for output in self.request.outputs)
 

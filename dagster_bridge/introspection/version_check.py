@@ -64,10 +64,17 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "resolve_output_to_origin_op_def": 2,
     },
     "dagster:OutputContext": {"consume_logged_metadata": 1},
-    "dagster:AssetsDefinition": {"node_def": _EXISTS_ONLY, "node_check_specs_by_output_name": _EXISTS_ONLY},
+    "dagster:AssetsDefinition": {
+        "is_executable": _EXISTS_ONLY,
+        "specs": _EXISTS_ONLY,
+        "node_def": _EXISTS_ONLY,
+        "node_check_specs_by_output_name": _EXISTS_ONLY,
+    },
     "dagster:AssetCheckResult": {"resolve_target_check_key": _EXISTS_ONLY},
     "dagster._core.execution.context.system:StepExecutionContext": {
         "assets_def": _EXISTS_ONLY,
+        "job_def": _EXISTS_ONLY,
+        "repository_def": _EXISTS_ONLY,
         "node_handle": _EXISTS_ONLY,
         "previous_attempt_count": _EXISTS_ONLY,
         "scoped_resources_builder": _EXISTS_ONLY,
@@ -87,7 +94,14 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster._core.execution.context_creation_job": {CREATE_EXECUTOR: 1},
     "dagster._core.execution.plan.execute_plan": {EXECUTE_STEP: 1},
     "dagster._core.definitions.node_definition:NodeDefinition": {"_tags": _INSTANCE_ATTRIBUTE},
-    "dagster:JobDefinition": {"all_node_defs": _EXISTS_ONLY},
+    "dagster:JobDefinition": {"all_node_defs": _EXISTS_ONLY, "asset_layer": _EXISTS_ONLY},
+    "dagster:RepositoryDefinition": {"asset_graph": _EXISTS_ONLY},
+    "dagster:PartitionsDefinition": {"get_partition_keys_in_range": 2},
+    "dagster._core.definitions.assets.job.asset_layer:AssetLayer": {
+        "asset_graph": _EXISTS_ONLY,
+        "executable_asset_keys": _EXISTS_ONLY,
+    },
+    "dagster._core.definitions.assets.graph.asset_graph:AssetGraph": {"assets_defs": _EXISTS_ONLY},
     # IO managers
     "dagster:InputContext": {
         "_dagster_type": _INSTANCE_ATTRIBUTE,
@@ -116,6 +130,9 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster:DagsterEvent": {"job_enqueue": 1},
     "dagster:DagsterInstance": {
         "add_run_tags": 3,
+        "get_asset_records": 2,
+        "get_materialized_partitions": 2,
+        "get_runs": 2,
         "get_settings": 2,
         "report_dagster_event": 3,
         "report_engine_event": 3,
@@ -147,6 +164,8 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "step_keys_to_execute": _EXISTS_ONLY,
     },
     "dagster._core.storage.dagster_run:DagsterRun": {"remote_job_origin": _EXISTS_ONLY},
+    "dagster._core.remote_origin:RemoteJobOrigin": {"repository_origin": _EXISTS_ONLY},
+    "dagster._core.remote_origin:RemoteRepositoryOrigin": {"get_label": 1},
     "dagster._serdes:ConfigurableClassData": {"rehydrate": 2},
 }
 """The Dagster names that Comity relies on, keyed by module or class. A positive number is the argument count with which
@@ -157,6 +176,13 @@ _REQUIRED_DBT_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster_dbt.core.dbt_cli_invocation:DbtCliInvocation": {"run": _EXISTS_ONLY},
 }
 """The `dagster-dbt` names that Comity relies on. They are checked only if the project has imported that package."""
+_EVENT_LOG: Final = "dagster._core.storage.event_log.base"
+_REQUIRED_EVENT_LOG_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
+    f"{_EVENT_LOG}:AssetRecord": {"asset_entry": _EXISTS_ONLY},
+    f"{_EVENT_LOG}:AssetEntry": {"asset_details": _EXISTS_ONLY, "last_materialization": _EXISTS_ONLY},
+    "dagster._core.assets:AssetDetails": {"last_wipe_timestamp": _EXISTS_ONLY},
+}
+"""These names are checked only if Dagster has loaded its event log, which is slow to import."""
 
 
 @contextlib.contextmanager
@@ -188,7 +214,11 @@ def explain_import_errors() -> Generator[None]:
 def check_dagster_compatibility() -> None:
     """Raise `ConfigError` if the installed Dagster is unsupported or lacks internal APIs that Comity needs."""
     _require_supported_version()
-    checked = {**_REQUIRED_NAMES, **(_REQUIRED_DBT_NAMES if "dagster_dbt" in sys.modules else {})}
+    checked = {
+        **_REQUIRED_NAMES,
+        **(_REQUIRED_DBT_NAMES if "dagster_dbt" in sys.modules else {}),
+        **(_REQUIRED_EVENT_LOG_NAMES if _EVENT_LOG in sys.modules else {}),
+    }
     missing = [
         f"{owner_path.rpartition(':')[2]}.{name}"
         for owner_path, names in checked.items()

@@ -75,6 +75,7 @@ from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_location import NodeLocation, create_node_client, find_configured_node
+from comity.steps.node_access.retrying_client import with_worker_retries
 from comity.steps.storage.disk.asset_folder import INTERMEDIATE_FOLDER
 from comity.steps.storage.disk.file_system import create_private_folder
 from comity.steps.storage.exchange.partner_copies import CopyFailedError
@@ -148,8 +149,8 @@ class AssetReader:
         if self.step is not None:
             return self.step.client
         if self.gate is not None:
-            return self.gate.get_client()
-        return create_node_client(self.home)
+            return self.gate.get_waiting_client()
+        return with_worker_retries(create_node_client(self.home))
 
 
 class GovernedIOManager(dg.ConfigurableIOManager):

@@ -33,7 +33,7 @@ from comity.dagster_bridge.introspection.instance import (
     requeue_run,
     with_queue_hold,
 )
-from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
+from comity.dagster_bridge.launch.decision import RunDecision, StepDecision, build_access_hold_decision
 from comity.dagster_bridge.launch.launcher import HANDED_OFF, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
@@ -65,6 +65,7 @@ RELAUNCH_DELAY_S_MAX: Final = 600
 was down) or an input is missing. The delay grows with the time that the run has waited. Once the input exists, the
 minimum delay applies.
 """
+OUTAGE_RELAUNCH_DELAY_S_MAX: Final = 60
 RECONCILE_INTERVAL_S: Final = 60.0
 """How often to notify the node of held runs that finished without its knowledge, because the node was down or someone
 force-terminated the runs.
@@ -73,6 +74,13 @@ EQUAL_RUNS_MAX: Final = 64
 """The maximum number of runs with the same intents to search for a run that takes precedence. If there are more, a run
 may discover only when its steps start that the permit has been used.
 """
+_OUTAGE_CODES: Final = (
+    "node_not_running",
+    "node_timeout",
+    "node_unreachable",
+    "starting",
+    "workload_unverified",
+)
 NEVER: Final = -1
 
 STARTING_MAX: Final = 256
@@ -153,7 +161,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
         if run.tags[HOLD_TAG] == HELD:
-            run_status = _fetch_run_statuses(launcher, [run]).get(run_id) if launcher is not None else None
+            run_status = _fetch_run_statuses(launcher, [run])[0].get(run_id) if launcher is not None else None
             decision = _build_hold_decision(run, run_status)
             message = f"The run was canceled while it was on hold. {describe_run_decision(decision)}"
             log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
@@ -178,9 +186,17 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         self._cursor = runs[-1].run_id if len(runs) == RUNS_PER_REQUEST_MAX else None
         if not runs:
             return
-        run_statuses = _fetch_run_statuses(launcher, runs)
+        run_statuses, failure = _fetch_run_statuses(launcher, runs)
         for run in runs:
             with _log_and_suppress_errors(run):
+                # An outage can turn into a rejection, as after a restore. Runs with intents keep listing their needs.
+                if (
+                    failure
+                    and not run.tags.get(INTENT)
+                    and run.tags.get(REASON_TAG) != failure.causes[0].code
+                ):
+                    held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, int(now))
+                    self._update_run_tags(run, build_hold_tags(failure, held_since))
                 self._update_held_run(launcher, run, run_statuses.get(run.run_id), now)
 
     def _update_held_run(
@@ -327,13 +343,13 @@ def _is_run_worker_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: 
 
 def _fetch_run_statuses(
     launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]
-) -> Mapping[str, HeldRunStatus]:
-    """Fetch each run's status from the node, keyed by run ID. The result is empty if the request fails."""
+) -> tuple[Mapping[str, HeldRunStatus], RunDecision | None]:
+    """Fetch each run's status from the node, keyed by run ID. If that fails, the second value explains why."""
     try:
         responses = launcher.get_client().get_run_statuses(RunStatusRequest([run.run_id for run in runs]))
-    except (NodeError, ConfigError):
-        return {}
-    return {response.run: response for response in responses}
+    except (NodeError, ConfigError) as exc:
+        return {}, build_access_hold_decision(exc)
+    return {response.run: response for response in responses}, None
 
 
 def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_since: int, now: float) -> bool:
@@ -368,6 +384,9 @@ def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
     and `RELAUNCH_DELAY_S_MAX`. It is counted from the run's last request for a decision.
     """
     delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
+    if run.tags.get(REASON_TAG) in _OUTAGE_CODES:
+        # The node is responding again, so there is nothing else to wait for.
+        delay = min(delay, OUTAGE_RELAUNCH_DELAY_S_MAX)
     return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay
 
 

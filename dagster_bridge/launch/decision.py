@@ -10,8 +10,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from comity.node.client import CodedReason, ExplainResponse, LaunchResponse, StepResponse
+from comity.node.client import (
+    CodedReason,
+    ExplainResponse,
+    LaunchResponse,
+    NodeError,
+    NodeUnreachableError,
+    StepResponse,
+)
 from comity.node.client.step_schemas import StepOutcome
+from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, UNDECIDED_OUTCOMES
 
@@ -109,6 +117,13 @@ PROCEED: Final = RunDecision("proceed")
 def build_hold_decision(code: str, message: str) -> RunDecision:
     """Build a decision that holds a run because no decision could be requested from the node."""
     return RunDecision("hold", causes=(CodedReason(code, message=message),))
+
+
+def build_access_hold_decision(error: ConfigError | NodeError) -> RunDecision:
+    """Build a decision that holds a run because of an outage, a rejected token, or a wrong setting."""
+    if isinstance(error, NodeUnreachableError):
+        return build_hold_decision(error.code, f"The node is unavailable. {error}")
+    return build_hold_decision(error.code if isinstance(error, NodeError) else "config_wrong", str(error))
 
 
 def build_refusal_decision(code: str, message: str) -> RunDecision:

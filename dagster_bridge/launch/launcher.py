@@ -21,11 +21,9 @@ import dagster as dg
 from comity.dagster_bridge.gate.failures import OUTCOME
 from comity.dagster_bridge.introspection.gate_facts import ConflictingGatesError, GateFacts, read_gate_facts
 from comity.dagster_bridge.introspection.instance import (
-    CheckRunHealthResult,
     ConfigurableClass,
     ConfigurableClassData,
     LaunchRunContext,
-    ResumeRunContext,
     RunLauncher,
     build_inner_launcher,
     build_restore_retry_tags,
@@ -48,13 +46,16 @@ from comity.dagster_bridge.introspection.step_facts import (
     hash_run_config,
     list_reexecuted_runs,
 )
+from comity.dagster_bridge.launch.circuit_breaker import CircuitBreaker, FailFastClient
 from comity.dagster_bridge.launch.decision import (
     PROCEED,
     RunDecision,
+    build_access_hold_decision,
     build_hold_decision,
     build_refusal_decision,
     decide_run,
 )
+from comity.dagster_bridge.launch.inner_launchers import DelegatingRunLauncher, build_location_launchers
 from comity.dagster_bridge.launch.narrowing import create_replacement_runs, split_into_run_parts
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
@@ -86,11 +87,16 @@ from comity.node.client import (
     NodeError,
     NotPermittedError,
     RefusalRequest,
+    WorkerAccess,
 )
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.launching.ticket_tags import read_ticket_from_tags
 from comity.protocol.errors import ConfigError
-from comity.steps.node_access.governed_assets import may_be_governed, read_governed_assets
+from comity.steps.node_access.governed_assets import (
+    GovernedAssets,
+    fetch_governed_assets,
+    read_governed_assets,
+)
 from comity.steps.node_access.launch_tickets import select_credential_or_ticket
 from comity.steps.node_access.node_location import (
     NO_NODE_MESSAGE,
@@ -110,6 +116,8 @@ the run is held.
 REQUEST_TIMEOUT_S: Final = 10.0
 """How much longer than `DECISION_WAIT_S` the node may take to respond. The queue's daemon launches runs one at a time.
 """
+REMOTE_LAUNCH_TIMEOUT_S: Final = 40.0
+"""The same limit for a worker's launch request. A launch must still fit in `LAUNCH_S_MAX`."""
 LAUNCH_S_MAX: Final = 60.0
 """The maximum time from dequeuing a run to calling the inner launcher. After this time, the launch is considered
 interrupted and can start over. A slower launch then finds that another launch has taken over the run.
@@ -146,7 +154,7 @@ _RETRY_TAG: Final = "dagster/retry_number"
 _DEFAULT_INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLauncher", "config": {}}
 
 
-class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
+class GovernedRunLauncher(DelegatingRunLauncher, ConfigurableClass):
     """A run launcher that requests a decision from the node before each run starts. It can wrap any other launcher.
 
     Configure it in `dagster.yaml`:
@@ -172,6 +180,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         start_max_s: The maximum number of seconds that a run may take to start after it is passed to the inner
             launcher. After that, the run fails if the inner launcher can't find it or can't report its status. Defaults
             to ten minutes.
+        ungoverned_locations: The code locations whose runs start without a decision. In `dagster.yaml`, each entry is
+            either a location's name, or `{name: NAME, inner: LAUNCHER}` to give the location its own launcher.
     """
 
     def __init__(
@@ -181,13 +191,15 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         hold_max_s: int = 7 * 24 * 3_600,
         start_max_s: int = 600,
         inst_data: ConfigurableClassData | None = None,
+        *,
+        ungoverned_locations: Mapping[str, RunLauncher[Any]] | None = None,
     ) -> None:
         self._inst_data = inst_data
-        self._inner = inner
+        self._breaker = CircuitBreaker()
         self._home = home
         self.hold_max_s = hold_max_s
         self.start_max_s = start_max_s
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__(inner, ungoverned_locations or {})
 
     # Construction by Dagster
 
@@ -204,6 +216,11 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         }
         return {
             "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_DEFAULT_INNER)),  # type: ignore[no-untyped-call]
+            "ungoverned_locations": dg.Field(
+                [dg.ScalarUnion(str, {"name": str, "inner": inner})],
+                is_required=False,
+                description="Code locations whose runs start without a decision, optionally with their own launchers.",
+            ),
             "home": dg.Field(
                 dg.StringSource,
                 is_required=False,
@@ -227,37 +244,16 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def from_config_value(cls, inst_data: ConfigurableClassData, config_value: Mapping[str, Any]) -> Self:
         inner = config_value.get("inner", _DEFAULT_INNER)
         home = config_value.get("home")
-        limits = {name: config_value[name] for name in ("hold_max_s", "start_max_s") if name in config_value}
+        options = {name: config_value[name] for name in ("hold_max_s", "start_max_s") if name in config_value}
+        launcher = build_inner_launcher(inner["module"], inner["class"], inner.get("config") or {})
+        if entries := config_value.get("ungoverned_locations"):
+            options["ungoverned_locations"] = build_location_launchers(entries, launcher)
         return cls(
-            build_inner_launcher(inner["module"], inner["class"], inner.get("config") or {}),
+            launcher,
             home=Path(home) if home else None,
             inst_data=inst_data,
-            **limits,
+            **options,
         )
-
-    # Delegation to the inner launcher
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The wrapped launcher's class, so that `isinstance` treats this wrapper as an instance of that class.
-
-        Dagster's container executors rely on such a check. For example, the Kubernetes executor reads its image and
-        namespace from the run launcher only if the launcher is a `K8sRunLauncher`. `type()` still returns the wrapper's
-        own class.
-        """
-        return type(self._inner)
-
-    def __getattr__(self, name: str) -> Any:
-        """Delegate to the inner launcher for any attribute that this class doesn't define."""
-        if name == "_inner":
-            # `_inner` isn't set yet, so looking it up here would recurse forever.
-            raise AttributeError(name)
-        return getattr(self._inner, name)
-
-    @property
-    def inner(self) -> RunLauncher[Any]:
-        """The wrapped launcher that starts permitted runs."""
-        return self._inner
 
     def home(self) -> Path:
         """Return the node directory.
@@ -271,53 +267,27 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             )
         return node_location
 
-    def register_instance(self, instance: Any) -> None:
-        super().register_instance(instance)
-        self._inner.register_instance(instance)
-
     def dispose(self) -> None:
-        self._inner.dispose()
-
-    def join(self, timeout: int = 30) -> None:
-        self._inner.join(timeout)
-
-    def terminate(self, run_id: str) -> bool:
-        return self._inner.terminate(run_id)
-
-    @property
-    def supports_check_run_worker_health(self) -> bool:
-        return self._inner.supports_check_run_worker_health
-
-    def check_run_worker_health(self, run: dg.DagsterRun) -> CheckRunHealthResult:
-        return self._inner.check_run_worker_health(run)
-
-    def get_run_worker_debug_info(
-        self,
-        run: dg.DagsterRun,
-        include_container_logs: bool | None = True,  # noqa: FBT001, FBT002  matches Dagster's signature
-    ) -> str | None:
-        return self._inner.get_run_worker_debug_info(run, include_container_logs=include_container_logs)
-
-    @property
-    def supports_resume_run(self) -> bool:
-        return self._inner.supports_resume_run
-
-    def resume_run(self, context: ResumeRunContext) -> None:
-        """Resume a run whose process has exited, without a new launch decision.
-
-        The run was already permitted, and each of its steps requests a decision when it starts.
-        """
-        self._inner.resume_run(context)
+        self._breaker.stop()
+        super().dispose()
 
     # The launch gate
 
     def get_client(self) -> NodeClient:
-        """Return a client for the node that decides on runs.
+        """Return a client for the node that decides on runs. During an outage, its requests fail immediately.
 
         Raises:
             `ConfigError`: if no node is configured, or its token can't be read.
         """
-        return create_node_client(self.resolve_node_location(), REQUEST_TIMEOUT_S)
+        client = create_node_client(self.resolve_node_location())
+        client.timeout_s = REQUEST_TIMEOUT_S
+        return FailFastClient(client, self._breaker)
+
+    def _read_governed_assets(self) -> GovernedAssets | None:
+        location = self.resolve_node_location()
+        if isinstance(location, WorkerAccess):
+            return fetch_governed_assets(self.get_client())
+        return read_governed_assets(location)
 
     def resolve_node_location(self) -> NodeLocation:
         """Return the node directory or, for a worker, its connection details for the node.
@@ -362,6 +332,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 self._refuse_run(current, decision)
 
     def _decide_run(self, run: dg.DagsterRun, workspace: Workspace | None) -> RunDecision:
+        if get_code_location_name(run) in self._by_location:
+            return PROCEED
         graph_info = load_graph_and_metadata(run, workspace)
         if graph_info is None:
             return PROCEED
@@ -379,11 +351,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return PROCEED
         except (ConfigError, dg.DagsterError) as exc:
             # A partition doesn't exist, a partner's asset has no name, or the run is too large for one intent.
-            with contextlib.suppress(ConfigError):
-                if not may_be_governed(
-                    self.resolve_node_location(), *collect_run_asset_ids(run, graph, self._instance)
-                ):
-                    return PROCEED
+            try:
+                with contextlib.suppress(ConfigError):
+                    governed = self._read_governed_assets()
+                    assets = collect_run_asset_ids(run, graph, self._instance)
+                    if governed is not None and not governed.is_enforced_for_step(*assets):
+                        return PROCEED
+            except NodeError as error:
+                return build_access_hold_decision(error)
             return build_refusal_decision("facts_invalid", str(exc).strip().partition("\n")[0][:500])
         return PROCEED if facts is None else self._decide_planned_run(run, gate, facts)
 
@@ -391,9 +366,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts
     ) -> RunDecision:
         try:
-            governed = read_governed_assets(self.resolve_node_location())
-        except ConfigError as exc:
-            return build_hold_decision("config_wrong", str(exc))
+            governed = self._read_governed_assets()
+        except (ConfigError, NodeError) as exc:
+            return build_access_hold_decision(exc)
         if governed is not None and not governed.is_enforced_for_step(
             facts.output_assets, facts.upstream_assets
         ):
@@ -403,7 +378,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 "governed_list_missing", "the node has not yet reported which assets are governed"
             )
         if gate is None:
-            message = "these definitions contain governed assets, but were not passed to govern()"
+            message = (
+                "these definitions contain governed assets, but were not passed to govern(). If this code location"
+                f" doesn't use Comity, add {get_code_location_name(run)!r} to the run launcher's ungoverned_locations"
+            )
             return build_refusal_decision("definitions_not_governed", message)
         if gate.asks_at_step or not facts.ready_steps:
             return PROCEED
@@ -415,7 +393,11 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def _request_decision(self, request: LaunchRequest, facts: LaunchFacts) -> RunDecision:
         try:
-            response = self.get_client().submit_launch(request)
+            client = self.get_client()
+            if client.is_worker:
+                # The node has just responded, and a large request may take a while to send.
+                client.timeout_s = REMOTE_LAUNCH_TIMEOUT_S
+            response = client.submit_launch(request)
             if (len(response.steps), len(response.later)) != (len(request.steps), len(request.later)):
                 raise InvalidResponseError(
                     "The node did not return a decision for every step. It is probably running a different"
@@ -424,12 +406,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return decide_run(facts, response)
         except (NotPermittedError, InvalidRequestError) as exc:
             return build_refusal_decision(exc.code, str(exc))
-        except NodeError as exc:
+        except (ConfigError, NodeError) as exc:
             # The decision is unknown, so hold the run, which loses nothing. A proxy with no node behind it responds
             # with 404.
-            return build_hold_decision(exc.code, str(exc))
-        except ConfigError as exc:
-            return build_hold_decision("config_wrong", str(exc))
+            return build_access_hold_decision(exc)
 
     def _launch_permitted_run(
         self, context: LaunchRunContext, run: dg.DagsterRun, decision: RunDecision
@@ -448,7 +428,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             self._log_decision(run, decision)
         self._instance.add_run_tags(run.run_id, tags)
         current = self._instance.get_run_by_id(run.run_id)
-        self._inner.launch_run(LaunchRunContext(dagster_run=current or run, workspace=context.workspace))
+        self._select_checked_launcher(current or run).launch_run(
+            LaunchRunContext(dagster_run=current or run, workspace=context.workspace)
+        )
 
     def _can_hold_runs(self) -> bool:
         """Check whether runs can be put on hold, which requires Comity's run coordinator to release them later."""

@@ -150,10 +150,10 @@ def format_run_ids(runs: Sequence[str]) -> str:
 
 
 def build_decision_tags(decision: RunDecision) -> dict[str, str]:
-    """Build the tags that show a decided run's outcome and, if it is restricted or refused, the cause codes."""
+    """Build the tags that show a decided run's outcome and, unless it is fully permitted, the cause codes."""
     tags: dict[str, str] = {OUTCOME: decision.outcome}
     causes = decision.list_causes()
-    if causes and decision.outcome in ("restrict", "refuse"):
+    if causes and decision.outcome != "execute":
         tags[REASON_TAG] = _truncate_tag_value(", ".join(dict.fromkeys(reason.code for reason in causes)))
     return tags
 

@@ -26,14 +26,14 @@ from comity.node.client import NodeClient, NodeError, NodeUnreachableError, Part
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
 from comity.steps.evidence.measurement import NOTEBOOK_CELLS
-from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
+from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_location import (
     NodeLocation,
     create_node_client,
     find_configured_node,
     should_use_local_node,
 )
-from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.node_access.retrying_client import with_worker_retries
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import parse_asset_file_path
 from comity.steps.storage.exchange.location import ALL_PARTNERS, Exchange
@@ -125,10 +125,8 @@ def partner_assets(
         return []
     shared = parse_shared_locations(exchange, exchange_options) if exchange is not None else None
     client, node_location = resolve_client_and_node(home, client)
-    if client.is_worker:
-        # A worker has no node directory with a cached response. A node restart must not fail a run that is loading its
-        # definitions.
-        client = RetryingClient(client, WORKER_WAIT_S)
+    # A worker has no node directory with a cached response, and an outage must not fail a run that is loading its code.
+    client = with_worker_retries(client)
     # An invalid group name is the caller's error, so raise it before processing any partner's asset.
     dg.AssetSpec("named", group_name=group_name)
     published = _list_exchange_if_reachable(shared, node_location) if shared is not None else None
@@ -316,7 +314,7 @@ def _submit_new_sidecars(
     Raises:
         `NodeUnreachableError`: if the node doesn't respond.
     """
-    member = _read_own_member_name(home)
+    member = client.get_governed_assets().member if client.is_worker else _read_own_member_name(home)
     known_slots = {(row.asset, row.partition) for row in known if not row.problem}
     unknown = [
         slot

@@ -43,6 +43,7 @@ from comity.node.client import (
     PermittedOutput,
     StepRequest,
 )
+from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import InspectionResult, LatestRecord, PartitionName
 from comity.node.client.version_responses import SkippedAsset
@@ -191,8 +192,8 @@ class StoredProject:
             if options.home
             else create_node_client(find_configured_node())
         )
-        self.client = RetryingClient(node, options.wait_s)
-        self.records = StoredDataClient(node, self.credential)
+        self.client = RetryingClient(node, resolve_outage_wait(options.wait_s))
+        self.records = StoredDataClient(self.client if node.is_worker else node, self.credential)
         self._run_id = uuid.uuid4()
         self.instance = stack.enter_context(open_project_instance())
         self._loader = stack.enter_context(AssetLoader(self.graph, self.instance, open_managed_partition))

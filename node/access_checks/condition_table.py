@@ -135,6 +135,7 @@ CONDITION_TABLE: Final = (
     ConditionRow(version_conditions.check_no_coalition_skipped, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The rows are not sent outside the organization.",
     }),
+    ConditionRow(version_conditions.check_no_protection_lost_by_rename, Remedy.OPERATOR, _NO_RECEIVER),
     ConditionRow(version_conditions.check_applied_filter_lists_current, Remedy.OPERATOR, {
         **_NO_VERSION,
         **_exempt_uses(

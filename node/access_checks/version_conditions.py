@@ -7,6 +7,7 @@ the node was restored from a backup, and whether it must be encrypted.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import product
 from typing import Final
 
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
@@ -16,8 +17,9 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import is_asset_governed, require_governance
-from comity.node.derived_state.file_checks import explain_unserved_file
+from comity.node.derived_state.file_checks import explain_unserved_file, list_shared_columns
 from comity.node.derived_state.filter_lists import require_current_lists_for_copy
+from comity.node.derived_state.renamed_shares import explain_lost_protections, list_shares_to_compare
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.sealing import must_be_sealed
 from comity.node.derived_state.stricter_rules import explain_stricter_rules
@@ -25,6 +27,7 @@ from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_rest
 from comity.node.derived_state.versions import iter_permit_problems, list_records_across_coalitions
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.execution import Intent
+from comity.protocol.serialization.encoding import encode
 
 _CHECK_FAILED: Final = "observation_failed"
 
@@ -130,6 +133,32 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
     if intent is None:
         return reason
     return reason if would_withhold(other.record_set, require_governance(other), version, intent) else ""
+
+
+def check_no_protection_lost_by_rename(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+    """Yield an unmet condition for each share that exposes what the own policy protects under another name."""
+    for asset in dict.fromkeys(version.body.asset for _, version in request.versions):
+        if not (others := list_shares_to_compare(request.core, asset)):
+            continue
+        # A request can have thousands of partitions, and evaluating them all would delay votes.
+        distinct = {
+            (
+                list_shared_columns(core, version),
+                *(
+                    encode(state)
+                    for _, record in list_records_across_coalitions(core, version)
+                    if (state := record.header.governance)
+                ),
+            ): (core, version)
+            for core, version in request.versions
+            if version.body.asset == asset
+        }
+        for (core, version), other in product(distinct.values(), others):
+            if text := explain_lost_protections(core, version, other):
+                yield UnmetCondition(
+                    CodedReason("export_unplaced", {"asset": asset}, message=text), other.own, asset
+                )
+                break
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:

@@ -78,8 +78,8 @@ from comity.node.derived_state import published_assets
 from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
-from comity.node.derived_state.exports import list_missing_own_entries
 from comity.node.derived_state.record_gaps import remember_view
+from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.table_reads import find_undeclared_assets
 from comity.node.derived_state.unclassified_assets import check_new_version_classified

@@ -14,7 +14,7 @@ from comity.node.api.context import (
     run_generator_incrementally,
 )
 from comity.node.client.stored_data_responses import StoredDataStatus
-from comity.node.client.stored_data_schemas import InspectionsRequest, InspectionsResponse, PartitionName
+from comity.node.client.stored_data_schemas import InspectionsRequest, InspectionsResponse
 from comity.node.intents.execution import inspection_results
 from comity.node.views.stored_data import collect_stored_data_status
 
@@ -31,11 +31,15 @@ async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> 
     inspection_results.require_valid_request(body)
     await at.authorize_request(body)
     realm, reporter = (body.realm or at.worker.realm, at.worker.name) if at.worker else (body.realm, "")
-    ignored: list[PartitionName] = []
+    response, finished = InspectionsResponse(), frozenset(body.finished_runs)
     for first in range(0, len(body.results), RESULTS_PER_CALL):
         results = body.results[first : first + RESULTS_PER_CALL]
-        ignored += await at.service.call(inspection_results.save_results, at.core, results, realm, reporter)
-    return build_json_response(InspectionsResponse(ignored))
+        part = await at.service.call(
+            inspection_results.save_results, at.core, results, realm, reporter, finished
+        )
+        response.ignored.extend(part.ignored)
+        response.writing_runs.extend(part.writing_runs)
+    return build_json_response(response)
 
 
 @reader_routes.get("/stored-data", StoredDataStatus)

@@ -369,7 +369,7 @@ async def explain_decisions(at: CoalitionContextParam, name: str, column: str = 
     record_id = _parse_full_record_id(name)
     if record_id is not None:
         await at.fetch_record_if_missing(record_id)
-    reasons = await at.service.call(build_why_response, at.core, name, column)
+    reasons = await at.service.call(build_why_response, at.core, name, column, at.dependencies.sharing.files)
     if undecidable_reason := await at.service.call(
         explain_why_undecidable, at.core, at.dependencies.get_peer_connections()
     ):

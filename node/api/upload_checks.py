@@ -139,6 +139,7 @@ class UploadReceiver:
         if not self._files.can_check:
             if not is_full:
                 return "none", None
+            await service.call(uploads.remember_rejection, service.core, received.upload)
             hint = "Install that extra in the node's environment, and restart the node."
             raise RequestRefusedError("share_check_failed", "The node lacks the `tables` extra.", hint=hint)
         try:

@@ -14,12 +14,14 @@ import socket
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from comity.node.client.node_errors import (
+    ConnectTimeoutError,
     NodeCertificateError,
     NodeError,
     NodeNotRunningError,
@@ -47,12 +49,21 @@ WORKER_TIMEOUT_S: Final = 90.0
 """The timeout for a worker's request, excluding any wait that the caller specifies. Sending the largest request in this
 time requires 0.5 Mbit/s.
 """
+OUTAGE_WAIT_VARIABLE: Final = "COMITY_OUTAGE_WAIT_S"
+"""Environment variable: how many seconds a step waits for an unavailable node, from 0 to 43200. This time doesn't count
+toward `wait_max_s`, the wait for a decision."""
+OUTAGE_WAIT_S_MAX: Final = 43_200.0
+"""Half of the time for which the node recognizes a repeated request."""
+DEFAULT_OUTAGE_WAIT_S: Final = 60.0
 CA_BYTES_MAX: Final = 1_048_576
 """The maximum size of a CA file, which is four times the size of a system's trusted certificate bundle."""
 CONNECT_TIMEOUT_S: Final = 10.0
 """The connection timeout. Without it, a host that drops packets would block for the full request timeout."""
 _KEEPALIVE_S: Final = 15
 """The idle time after which the operating system sends a TCP keepalive probe."""
+_SILENCE_S_MAX: Final = 30
+"""How long the node's host may leave packets unacknowledged before the connection fails. Only Linux supports this."""
+_NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 _QUEUE_PAUSE_S: Final = 0.01
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 _BASE64: Final = re.compile(r"MI[A-Za-z0-9+/=\s]{62,}")
@@ -163,7 +174,7 @@ class TlsAddress:
         return f"https://{f'[{self.host}]' if ':' in self.host else self.host}:{self.port}"
 
     def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
-        return _TlsConnection(self.host, self.port, self.context, timeout_s)
+        return _TlsConnection(self, timeout_s)
 
     def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
         if isinstance(exc, ssl.SSLCertVerificationError):
@@ -179,24 +190,42 @@ class TlsAddress:
             return NodeNotRunningError(
                 f"No Comity node is listening on {self}.",
                 hint=(
-                    "If the node is starting, wait a moment. Otherwise, set `listen` under [workers] in its"
-                    " node.toml and start it. If you connect through a forwarded port, restart the forwarding."
+                    f"The node may be down or restarting. If it is running, compare {NODE_VARIABLE} with its"
+                    " `listen` setting under [workers], and restart any port forwarding."
                 ),
             )
-        if isinstance(exc, TimeoutError):
+        # A timeout with an error number comes from the operating system, which doesn't wait for `timeout_s`.
+        if isinstance(exc, TimeoutError) and exc.errno is None:
             return NodeTimeoutError(f"The node at {self} did not respond within {timeout_s:g} s.")
-        return NodeUnreachableError(f"{self}: {exc}")
+        return NodeUnreachableError(f"Cannot reach the node at {self}: {exc}")
 
 
 class _TlsConnection(http.client.HTTPSConnection):
     """An HTTPS connection that uses no proxy, and that detects a dead host with TCP keepalive."""
 
-    def __init__(self, host: str, port: int, context: ssl.SSLContext, timeout_s: float) -> None:
-        super().__init__(host, port, timeout=min(CONNECT_TIMEOUT_S, timeout_s), context=context)
-        self._timeout_s = timeout_s
+    def __init__(self, address: TlsAddress, timeout_s: float) -> None:
+        super().__init__(
+            address.host, address.port, timeout=min(CONNECT_TIMEOUT_S, timeout_s), context=address.context
+        )
+        self._address, self._timeout_s = address, timeout_s
 
     def connect(self) -> None:
-        super().connect()
+        try:
+            super().connect()
+        except TimeoutError as exc:
+            raise ConnectTimeoutError(
+                f"The connection to the node at {self._address} timed out.",
+                hint=f"If the node is running, check {NODE_VARIABLE} and any firewall or network policy.",
+            ) from exc
+        except ssl.SSLError as exc:
+            if getattr(exc, "reason", "") not in _NOT_TLS_REASONS:
+                raise
+            raise NodeCertificateError(
+                f"The server at {self._address} does not use TLS.",
+                hint=f"Set {NODE_VARIABLE} to the node's port for workers.",
+            ) from exc
+        if (option := getattr(socket, "TCP_USER_TIMEOUT", None)) is not None:
+            self.sock.setsockopt(socket.IPPROTO_TCP, option, _SILENCE_S_MAX * 1_000)
         self.sock.settimeout(self._timeout_s)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
@@ -259,6 +288,19 @@ def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAcc
             f" the variables printed by `comity worker issue`: {', '.join(WORKER_VARIABLES)}."
         )
     return WorkerAccess(*variables.values())
+
+
+def resolve_outage_wait(default_s: float = DEFAULT_OUTAGE_WAIT_S) -> float:
+    """Return `COMITY_OUTAGE_WAIT_S`, or `default_s` if it isn't set. Raise `ConfigError` if it is invalid."""
+    text = os.environ.get(OUTAGE_WAIT_VARIABLE, "").strip()
+    if not text:
+        return default_s
+    with suppress(ValueError):
+        if 0 <= (wait_s := float(text)) <= OUTAGE_WAIT_S_MAX:
+            return wait_s
+    raise ConfigError(
+        f"{OUTAGE_WAIT_VARIABLE} must be a number of seconds between 0 and {OUTAGE_WAIT_S_MAX:g}, got {text!r:.40}."
+    )
 
 
 def _create_tls_context(ca: str) -> ssl.SSLContext:

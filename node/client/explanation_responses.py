@@ -211,7 +211,7 @@ class WhyResponse(TypedDict):
     relation: NotRequired[str]
     """The table or view that dbt built the latest version into, with the dbt target. Omitted if it is unknown."""
     share_check: NotRequired[CheckLevel]
-    """For a shared asset, how the node checked the latest version's file, as in a share's `check` field."""
+    """How the node checked the latest version's shared file, as in a share's `check`. Omitted if it has no file."""
     asset_inspection: NotRequired[AssetInspection | None]
     """The inspection results for all of the asset's partitions, or null if there are none."""
     intents: list[ExplainedIntent]

@@ -63,6 +63,10 @@ class ExportTerms:
     """The columns listed in each coalition's policy, keyed by that coalition's review command."""
     shared_in: list[str] = field(default_factory=list[str], compare=False)
     """The multi-member coalitions whose policies have a `keep` list for the asset, formatted as command arguments."""
+    handled: dict[str, list[str]] = field(default_factory=dict[str, list[str]], compare=False)
+    """The columns that each policy with a `keep` list replaces or exempts from the PII scan. The keys are as in
+    `shared_in`, or empty for your organization's own policy.
+    """
     harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
     """Always empty in responses. The step reads these values from its project's policy."""
 
@@ -82,6 +86,14 @@ class ExportTerms:
             if filter_listed_columns(columns, listed_columns) != columns
         ]
         return " and ".join(f"`{review}`" for review in commands or [self.review])
+
+    def list_policies_to_change(self, columns: list[str]) -> list[str]:
+        """Return the keys in `handled` of the policies that have no setting for one of these personal columns."""
+        lacking = [
+            key for key, names in self.handled.items() if filter_listed_columns(columns, names) != columns
+        ]
+        # Older nodes omit `handled`.
+        return sorted(lacking or self.handled or ["", *self.shared_in])
 
     @property
     def is_scanned_for_pii(self) -> bool:

@@ -37,13 +37,15 @@ from comity.node.client.connections import (
 from comity.node.client.local_node import LocalNode, find_local_node_by_directory
 from comity.node.client.node_errors import (
     HINTS,
+    BrokenResponseError,
+    ExpiredTokenError,
     InvalidRequestError,
     InvalidResponseError,
     InvalidTokenError,
     NodeNotRunningError,
     parse_error_response,
 )
-from comity.node.client.platform_tokens import FILE_PREFIX, resolve_token
+from comity.node.client.platform_tokens import FILE_PREFIX, is_awaiting_renewal, resolve_token
 from comity.node.os_utils.process_lock import format_stop_instructions
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
@@ -275,6 +277,12 @@ class NodeClient:
         client = cls(Path(), access.token, timeout_s)
         client._address = address
         return client
+
+    def _copy_settings(self, client: NodeClient) -> None:
+        """Initialize this client with another client's address, token, and coalition."""
+        NodeClient.__init__(self, client.socket_path, client._token, client.timeout_s)
+        self._address, self._coalition = client._address, client._coalition
+        self._token_file, self._local_node = client._token_file, client._local_node
 
     def with_coalition(self, coalition: str) -> NodeClient:
         """Return a client scoped to one coalition, by name or ID. This never affects who decides on a step."""
@@ -775,6 +783,9 @@ class NodeClient:
             self._local_node.resume()
         return self._send_request(method, path, body, wait_s, bytes_max, first_sent_ago_s)
 
+    def _create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
+        return self._address.create_connection(timeout_s)
+
     def _send_request(
         self,
         method: str,
@@ -794,14 +805,15 @@ class NodeClient:
                 f"The wait time must be between 0 and {WAIT_S_MAX:g} s, got {wait_s:g} s."
             )
         timeout_s = self.timeout_s + wait_s
-        headers = {"Authorization": f"Bearer {resolve_token(self._token)}", "Accept": "application/json"}
+        token = resolve_token(self._token)
+        headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
         if body is not None:
             headers["Content-Type"] = "application/json"
         if self._coalition:
             headers[COALITION_HEADER] = _quote_url_part(self._coalition)
         if first_sent_ago_s is not None:
             headers[REPEATS_HEADER] = f"{first_sent_ago_s:.3f}"
-        connection = self._address.create_connection(timeout_s)
+        connection = self._create_connection(timeout_s)
         deadline = time.monotonic() + timeout_s
         try:
             connection.request(method, path, body, headers)
@@ -810,7 +822,7 @@ class NodeClient:
         except OSError as exc:
             raise self._address.translate_error(exc, timeout_s) from exc
         except http.client.HTTPException as exc:
-            raise InvalidResponseError(
+            raise BrokenResponseError(
                 f"The response to {method} {path} is not valid HTTP ({type(exc).__name__})."
             ) from exc
         finally:
@@ -821,6 +833,8 @@ class NodeClient:
                 # Add the token file's path to the hint, because only the client knows it.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"
                 raise InvalidTokenError(problem.message, code=problem.code, hint=hint)
+            if isinstance(problem, InvalidTokenError) and is_awaiting_renewal(self._token, token):
+                raise ExpiredTokenError(problem.message, code=problem.code, hint=problem.hint)
             raise problem
         return data, response.headers
 
@@ -914,7 +928,7 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
         parts.append(part)
     if response.length:
         # `read(amount)` in `http.client` returns normally at the end of the stream even if bytes are missing.
-        raise InvalidResponseError(f"The node's response is truncated ({response.length} bytes are missing).")
+        raise BrokenResponseError(f"The node's response is truncated ({response.length} bytes are missing).")
     return b"".join(parts)
 
 

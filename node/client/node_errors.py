@@ -55,6 +55,10 @@ class NodeTimeoutError(NodeUnreachableError):
     default_code = "node_timeout"
 
 
+class ConnectTimeoutError(NodeTimeoutError):
+    """The node did not accept the connection in time, so nothing was sent. The error code is `node_timeout`."""
+
+
 class WorkloadUnverifiedError(NodeUnreachableError):
     """A platform token could not be issued or checked at the moment, so the request had no effect. You can retry."""
 
@@ -72,6 +76,10 @@ class InvalidTokenError(NodeError):
     """The node does not recognize the token."""
 
     default_code = "token_wrong"
+
+
+class ExpiredTokenError(InvalidTokenError):
+    """The platform has not replaced the expired token in a worker's token file. The error code is `token_wrong`."""
 
 
 class RoleForbiddenError(NodeError):
@@ -126,6 +134,10 @@ class InvalidResponseError(NodeError):
     default_code = "answer_invalid"
 
 
+class BrokenResponseError(InvalidResponseError):
+    """The connection broke during the response. The error code is `answer_invalid`."""
+
+
 _ERRORS_BY_CODE: Final[dict[str, type[NodeError]]] = {
     error.default_code: error for error in (NotAMemberError, WorkloadUnverifiedError)
 }
@@ -137,6 +149,8 @@ _ERRORS_BY_STATUS: Final[dict[int, type[NodeError]]] = {
     422: InvalidRequestError,
     503: NoQuorumError,
 }
+_PROXY_STATUSES: Final = (404, 408, 429, 502, 503, 504)
+"""The statuses with which a proxy reports that it can't reach the node. The node's own errors are always JSON."""
 HINTS: Final[dict[str, str]] = {
     "token_wrong": (
         "The token belongs to a different node or was rotated. Reload it from the node directory."
@@ -156,6 +170,8 @@ def parse_error_response(status: int, data: bytes) -> NodeError:
     try:
         problem = msgspec.json.decode(data, type=ErrorResponse)
     except (msgspec.DecodeError, RecursionError):
+        if status in _PROXY_STATUSES:
+            return NodeUnreachableError(f"A proxy in front of the node returned status {status}.")
         problem = ErrorResponse(code="", message=f"The node returned status {status} without an explanation.")
     error_class = _ERRORS_BY_CODE.get(problem.code) or _ERRORS_BY_STATUS.get(status)
     if error_class is None:

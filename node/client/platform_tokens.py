@@ -26,6 +26,8 @@ TOKEN_BYTES_MAX: Final = 16_384
 GITHUB_TIMEOUT_S: Final = 10.0
 RENEWAL_MARGIN_S: Final = 120
 """How long before its expiry a job's token is replaced."""
+CLOCK_SKEW_S: Final = 30
+"""How far the node's clock may be ahead of the worker's when it rejects a token as expired."""
 _TOKEN: Final = re.compile(rf"[!-~]{{1,{TOKEN_BYTES_MAX}}}")
 
 
@@ -56,6 +58,15 @@ def resolve_token(setting: str) -> str:
     except ConfigError as exc:
         raise InvalidTokenError(str(exc), hint="See docs/workloads.md for how to set COMITY_TOKEN.") from exc
     return setting
+
+
+def is_awaiting_renewal(setting: str, token: str) -> bool:
+    """Check whether a rejected token has expired, and came from a file that its platform may still replace."""
+    try:
+        expires_at = decode_token_part(token, 1, _Expiry).exp
+    except ValueError:
+        return False
+    return setting.startswith(FILE_PREFIX) and expires_at <= time.time() + CLOCK_SKEW_S
 
 
 def read_token_file(path: Path) -> str:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import zip_longest
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_client import NodeClient
@@ -59,6 +59,7 @@ class StoredDataClient(DerivedClient):
 
     def __init__(self, client: NodeClient, credential: str = "") -> None:
         super().__init__(client)
+        self._client = client
         self.credential, self.realm = credential, ""
         self.restore_periods: list[tuple[int, int]] = []
 
@@ -87,11 +88,28 @@ class StoredDataClient(DerivedClient):
             for plan in self._post("/v1/adoption-plans", request, list[AdoptionPlan])
         ]
 
-    def report_inspections(self, results: Sequence[InspectionResult]) -> list[PartitionName]:
-        """Report the results of an inspection, and return the partitions whose results the node ignored."""
-        requests = (InspectionsRequest(part, self.realm) for part in _split_for_requests(results))
-        return [
-            ignored
-            for request in requests
-            for ignored in self._post("/v1/inspections", request, InspectionsResponse).ignored
-        ]
+    def report_inspections(
+        self,
+        results: Sequence[InspectionResult],
+        select_finished: Callable[[set[str]], list[str]] = lambda _: [],
+    ) -> list[PartitionName]:
+        """Report the results of an inspection, and return the partitions whose results the node ignored.
+
+        Args:
+            select_finished: Returns those of the given runs that have ended. The node doesn't learn that a step was
+                killed or failed during an outage, and would otherwise assume that the step is still writing.
+        """
+        ignored: list[PartitionName] = []
+        for part in _split_for_requests(results):
+            response = self._post(
+                "/v1/inspections", InspectionsRequest(part, self.realm), InspectionsResponse
+            )
+            if finished := select_finished(set(response.writing_runs)):
+                request = InspectionsRequest(part, self.realm, finished)
+                response = self._post("/v1/inspections", request, InspectionsResponse)
+            ignored += response.ignored
+        return ignored
+
+    def _request_bytes(self, *args: Any, **kwargs: Any) -> bytes:
+        """Send a request through the original client, which may wait during an outage."""
+        return self._client._request_bytes(*args, **kwargs)  # noqa: SLF001  # a method of the base class

@@ -271,6 +271,8 @@ class InspectionsRequest:
     results: list[InspectionResult]
     realm: str = ""
     """The environment, from `LatestRecordsResponse`. Defaults to that of runs that specify no credential."""
+    finished_runs: list[str] = field(default_factory=list[str])
+    """The runs from an earlier response's `writing_runs` that have ended, and so are no longer writing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,3 +280,5 @@ class InspectionsResponse:
     """The results that the node ignored, because a step wrote or was writing the partition during the inspection."""
 
     ignored: list[PartitionName] = field(default_factory=list[PartitionName])
+    writing_runs: list[str] = field(default_factory=list[str])
+    """The runs that started to write those partitions, and have reported neither a result nor a failure."""

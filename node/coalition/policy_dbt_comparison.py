@@ -129,7 +129,7 @@ def compare_with_dbt(
     order = {table.id: position for position, table in enumerate(project.declarations)}
     differences.sort(key=lambda difference: (order[difference.model], bool(difference.column)))
     ineffective = list(checker.find_ineffective_entries())
-    unmatched = dict(_find_unmatched_patterns(entries, tables))
+    unmatched = dict(_find_unmatched_patterns(entries, tables, other_assets))
     for difference in ineffective:
         unmatched.pop(entries.rules[int(difference.key[1])].pattern, None)
     differences += (*ineffective, *filter(None, unmatched.values()))
@@ -326,13 +326,14 @@ def _find_type_changes(
 
 
 def _find_unmatched_patterns(
-    entries: PolicyEntryIndex, tables: Sequence[DbtTable]
+    entries: PolicyEntryIndex, tables: Sequence[DbtTable], other_assets: Collection[str]
 ) -> Iterator[tuple[str, PolicyDbtDifference | None]]:
     """Yield each policy pattern that matches no dbt table, paired with a problem to report or with `None`.
 
     A problem is reported only if the pattern is clearly meant for dbt. That is the case if the pattern refers to a
-    schema that contains dbt models, or if it nearly matches a table's name.
+    schema that contains dbt models, or if it nearly matches a table's name, and covers none of `other_assets`.
     """
+    used = {entries.find_matching_entry(entries.to_asset_id(asset)) for asset in other_assets}
     schemas = {_get_schema_path(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.has_exact_entry(table.asset))]
     variants = {variant: name for name in names for variant in _list_typo_variants(name)}
@@ -343,14 +344,14 @@ def _find_unmatched_patterns(
         closest = next(
             (variants[variant] for variant in _list_typo_variants(name) if variant in variants), ""
         )
-        if not closest and _get_schema_path(parsed.path) not in schemas:
+        if index in used or (not closest and _get_schema_path(parsed.path) not in schemas):
             yield pattern, None
             continue
         rest = parsed.path[len(name) :] or ("/**" if closest in schemas else "")
         hint = (
             f"did you mean {parsed.member}/{closest}{rest}?"
             if closest
-            else "remove the entry if the model no longer exists"
+            else "remove the entry if the model no longer exists, or pass --dagster if it is for a Python asset"
         )
         message = f"{pattern} doesn't match anything in the dbt project"
         yield (

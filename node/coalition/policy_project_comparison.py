@@ -20,6 +20,7 @@ from comity.node.coalition.warnings import FileWarning, build_file_warning, buil
 from comity.node.derived_state.export_entries import (
     UNREVIEWED,
     has_wildcard,
+    is_export_entry,
     is_internal_wildcard,
     is_retired,
 )
@@ -177,6 +178,19 @@ class ProjectComparison:
             bool(table.parents) and name in self._unclassified_assets and (has_columns or has_common_word)
         )
         if not is_suspect and similarity < _RENAME_SIMILARITY_MIN:
+            return 0
+        # An export is often named after its source, as `visits_export` is after `visits` or `stg_visits`.
+        is_source = name in self._consumed_assets or not table.parents
+        drops_word = not set(split_into_words(old_leaf)) <= set(split_into_words(new_leaf))
+        if (
+            is_export_entry(entry)
+            and is_source
+            and has_common_word
+            and drops_word
+            and not detect_export(name)
+        ):
+            return 0
+        if allowlist and table.all_columns and not filter_listed_columns(allowlist, table.all_columns):
             return 0
         return (
             SequenceMatcher(None, old, name).ratio() + (old_leaf == new_leaf) + has_columns + is_suspect / 2

@@ -21,7 +21,6 @@ from comity.attestation.policy.releases import is_class_within
 from comity.node.client.export_detection import detect_export
 from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COMMAND, ExportKind, ExportTerms
 from comity.node.client.flag_names import is_contact_flag_name
-from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.export_entries import has_wildcard, is_default_entry
@@ -34,7 +33,6 @@ from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_col
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
-from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -97,13 +95,13 @@ def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_ind
         return False
     bundles = (bundle for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies)
     return not any(
-        _is_explicit_export_decision(rule)
+        is_explicit_export_decision(rule)
         for bundle in bundles
         if (rule := bundle.find_asset_rule(asset)) is not None
     )
 
 
-def _is_explicit_export_decision(rule: AssetRule) -> bool:
+def is_explicit_export_decision(rule: AssetRule) -> bool:
     """Check whether a policy entry explicitly decides whether its assets are exports.
 
     This is true for every entry except a wildcard entry that makes assets internal, because such an entry is only a
@@ -115,31 +113,6 @@ def _is_explicit_export_decision(rule: AssetRule) -> bool:
     if is_class_within(rule.data_class, OUTGOING):
         return True
     return not is_default_entry(rule.pattern, rule.data_class) or bool(detect_export(path))
-
-
-def list_missing_own_entries(core: CoalitionCore, asset: str) -> list[str]:
-    """Warn if the organization's own policy protects other shares but has no entry for this one, as after a rename."""
-    warnings: list[str] = []
-    for own in (each for each in core.coalitions.list_active_cores() if each.is_sole_member):
-        entries = (bundle.find_asset_rule(asset) for bundle in own.policies)
-        if (governance := own.record_set.get_governance()) is None or any(
-            map(_is_explicit_export_decision, filter(None, entries))
-        ):
-            continue
-        shared = {name for each in core.coalitions for name in (*each.shares, *each.stopped_shares)}
-        if others := [
-            AssetName.from_id(name).unescaped_path
-            for name in sorted(shared)
-            if get_export_kind(governance, name)
-        ]:
-            name = AssetName.from_id(asset).unescaped_path
-            warnings.append(
-                f"{name} is shared, but your own policy ({own.name}) has no entry for it, so the masks, pseudonyms, and"
-                f" filters of {format_truncated_list(others)} don't apply to it. If you renamed an export, change its"
-                f" entry to pattern = {quote_toml_string(f'*/{name}')}. Otherwise, add an entry with that pattern. Then"
-                " publish the policy."
-            )
-    return warnings
 
 
 def get_column_allowlist(
@@ -268,10 +241,18 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
             if export.has_allowlist
             else {},
             shared_in=shared_in * export.is_scanned_for_pii,
+            handled={"".join(shared_in): [*export.unsearched, *_list_replaced_columns(governance, asset)]}
+            if export.is_scanned_for_pii
+            else {},
         )
         for asset, export in terms.items()
     }
     return [replace(output, export=filled.get(output.asset)) for output in outputs]
+
+
+def _list_replaced_columns(governance: Governance | None, asset: str) -> list[str]:
+    exports = governance.list_exports(asset) if governance is not None else ()
+    return [unescape_column_name(name) for export in exports for name in export.replaced]
 
 
 def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
@@ -288,6 +269,7 @@ def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
         unsearched=unscanned,
         decided={review: names for export in terms for review, names in export.decided.items()},
         shared_in=[name for export in terms for name in export.shared_in],
+        handled={key: names for export in terms for key, names in export.handled.items()},
         is_whole=all(export.is_whole for export in terms),
         withhold=sorted({name for export in terms for name in export.withhold}),
     )

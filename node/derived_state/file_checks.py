@@ -7,13 +7,14 @@ Spec: docs/spec/sharing.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import NamedTuple, cast
 
 import msgspec
 
 from comity.attestation.evaluation.claims import find_permitted_partition
+from comity.attestation.evaluation.evaluation_context import Governance
 from comity.node.client.share_schemas import CheckedFile, CheckLevel, list_unrecorded_columns
 from comity.node.client.shared_file_names import (
     format_rejection_name,
@@ -28,6 +29,7 @@ from comity.node.derived_state.versions import Version, list_records_across_coal
 from comity.node.store.state_rows import FileCheckRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import OutcomeKind
+from comity.protocol.decision_inputs.column_classes import WILDCARD
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 
@@ -140,19 +142,38 @@ def explain_unserved_file(core: CoalitionCore, version: Version, *, requires_ful
         starts = {record.body.start for _, record in list_records_across_coalitions(core, version)}
         if mismatch := find_mismatch(marker, version.body, starts):
             return f"{subject} {mismatch.text}. Its step must return the table exactly as it is stored"
-        if _is_file_outdated(core, version, marker):
-            return (
-                f"{subject} has data that the current rules withhold, so its writer must materialize it again"
-            )
+        if not (marker.was_closed or marker.file or version.body.content.columns) and is_closed_export(
+            core, version.body.asset
+        ):
+            return f"{subject} has unknown columns and predates the allowlist, so its writer must materialize it again"
+        if _is_file_outdated(core, version):
+            return f"{subject} may have data that the current rules withhold, so its writer must materialize it again"
     if requires_full_check and get_check_level(core, version) not in ("full", "not_needed"):
         return f'{subject} was not checked with check_shares = "required", so its writer must materialize it again'
     return ""
 
 
-def _is_file_outdated(core: CoalitionCore, version: Version, marker: FileCheckRow) -> bool:
+def list_shared_columns(core: CoalitionCore, version: Version) -> tuple[str, ...]:
+    """Return the escaped names of the columns in a version's record, and of any others that its checked file has."""
+    marker = find_marker(core, version.body)
+    names = msgspec.json.decode(marker.file, type=CheckedFile).columns if marker and marker.file else []
+    return tuple(dict.fromkeys((*version.body.content.columns, *map(escape_column_name, names))))
+
+
+def list_classified_columns(policies: Iterable[Governance], asset: str) -> tuple[str, ...]:
+    """Return the columns that an asset's entries classify, any of which a file with unknown columns may have."""
+    entries = (entry for governance in policies for entry in governance.list_asset_rules(asset))
+    columns = (column for entry in entries for column in entry.list_column_classes())
+    return tuple(sorted({column.name.removeprefix(WILDCARD) for column in columns}))
+
+
+def _is_file_outdated(core: CoalitionCore, version: Version) -> bool:
     """Apply today's rules to a file's own columns if they differ from its record's, which other conditions cover."""
-    names = msgspec.json.decode(marker.file, type=CheckedFile).columns if marker.file else []
-    content = msgspec.structs.replace(version.body.content, columns=tuple(map(escape_column_name, names)))
+    policies = filter(
+        None, (each.record_set.get_governance() for each in core.coalitions.list_active_cores())
+    )
+    columns = list_shared_columns(core, version) or list_classified_columns(policies, version.body.asset)
+    content = msgspec.structs.replace(version.body.content, columns=columns)
     if set(content.columns) <= set(version.body.content.columns):
         return False
     return any(

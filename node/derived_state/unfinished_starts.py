@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, cast
 
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.versions import (
@@ -11,7 +11,7 @@ from comity.node.derived_state.versions import (
     list_intent_execution_records,
 )
 from comity.protocol.bodies.execution import Intent, Start
-from comity.protocol.serialization.verified import AnyRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 LATER_INTENTS_MAX: Final = 16
 """The number of an asset's newest intents that are searched for an unfinished start."""
@@ -27,7 +27,7 @@ def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: b
 
 def iter_unfinished_starts(
     core: CoalitionCore, slot: tuple[str, str, str, int], since: int, except_intents: Iterable[bytes] = ()
-) -> Iterator[AnyRecord]:
+) -> Iterator[VerifiedRecord[Start]]:
     """Yield the start records without a result that would replace a version, under intents from the time `since`.
 
     `slot` is the version's environment, asset, partition, and generation, which is 0 if there is no version yet.
@@ -47,12 +47,12 @@ def iter_unfinished_starts(
         items = (item for group in intent.body.classes if group.asset == asset for item in group.items)
         if not any(item.partition == partition and item.generation > generation for item in items):
             continue
-        started, finished = list[AnyRecord](), set[bytes]()
+        started, finished = list[VerifiedRecord[Start]](), set[bytes]()
         for record in list_intent_execution_records(core, intent.id):
             if record.body.asset != asset:
                 continue
             if isinstance(record.body, Start):
-                started += [record] if record.body.covers(partition) else []
+                started += [cast("VerifiedRecord[Start]", record)] if record.body.covers(partition) else []
             elif record.body.partition == partition:
                 finished.add(record.body.start)
         yield from (start for start in started if start.id not in finished)

@@ -51,7 +51,7 @@ def describe_share_check(level: CheckLevel) -> str:
     return {
         "full": "The node ran all of its checks on the latest version's shared file.",
         "basic": "The node checked the columns and masks of the latest version's shared file, without a PII scan.",
-        "none": "The node has not checked a shared file for the latest version.",
+        "none": "The node has not checked the latest version's shared file.",
         "not_needed": "The node has not checked the latest version, because its permit restricts nothing.",
     }[level]
 

@@ -239,6 +239,8 @@ class OidcProvider:
             required_claims[name] = {"essential": True, "value": value}
         try:
             registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+            # The default is too small for a certificate chain, and the size of the whole response is already limited.
+            registry.max_header_length = len(token)
             claims = jwt.decode(token, jwk.KeySet.import_key_set(keys), registry=registry).claims
             has_multiple_audiences = isinstance(claims.get("aud"), list) and len(claims["aud"]) > 1
             required_claims["azp"] = {"essential": has_multiple_audiences, "value": client}

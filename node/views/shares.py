@@ -29,12 +29,13 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
-from comity.node.derived_state.exports import get_column_allowlist, list_missing_own_entries
+from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.file_checks import (
     explain_unserved_file,
     get_check_level,
     list_unchecked_partitions,
 )
+from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.results import VersionRecord, is_copied
 from comity.node.derived_state.shares import (
     RETURN_TABLE_HINT,

@@ -56,7 +56,6 @@ from comity.node.derived_state.record_lookup import (
     list_asset_heads,
 )
 from comity.node.derived_state.relations import find_version_relation
-from comity.node.derived_state.shares import is_partition_stopped
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
@@ -64,6 +63,7 @@ from comity.node.derived_state.versions import get_producing_run, list_writer_ve
 from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
 from comity.node.messages.inspections import describe_worst_partition
 from comity.node.messages.workloads import describe_workload
+from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.store.head_names import build_head_name
 from comity.node.store.rows import Head
 from comity.node.views import intents_and_decisions
@@ -160,7 +160,9 @@ class WhySubject:
         return self.kind == "asset" and not self.intents and self.head is None and self.last_written is None
 
 
-def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
+def build_why_response(
+    core: CoalitionCore, name: str, column: str = "", files: SharedFileStore | None = None
+) -> WhyResponse:
     """Gather the intents, decisions, and results that explain the state of a run, an asset, or a record.
 
     `name` specifies what to explain, and is one of:
@@ -237,7 +239,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
     }
     if newest is not None and (relation := find_version_relation(core, newest)):
         response["relation"] = relation.describe()
-    if newest is not None and not is_partition_stopped(core, newest.body.asset, newest.body.partition):
+    if newest is not None and files is not None and files.has_version_file(newest.body):
         response["share_check"] = get_check_level(core, newest)
     return _add_stored_data(core, subject, response)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import msgspec
 from joserfc import jwk, jws
 
-from comity.node.client.platform_tokens import decode_token_part
+from comity.node.client.platform_tokens import TOKEN_BYTES_MAX, decode_token_part
 from comity.node.clock import Clock
 from comity.node.node_dir.oidc_client import ALGORITHMS, LEEWAY_S
 from comity.node.node_dir.worker_tokens import TokenIssuer, WorkerToken, WorkloadTrust
@@ -84,6 +84,11 @@ class WorkloadAuthenticator:
 
 
 def _parse_token(token: str) -> tuple[_Header, _Claims]:
+    if len(token) > TOKEN_BYTES_MAX:
+        raise build_rejection(
+            f"The token has {len(token)} characters, but the maximum is {TOKEN_BYTES_MAX}.",
+            "Configure the issuer to include fewer claims or certificates.",
+        )
     try:
         header, claims = decode_token_part(token, 0, _Header), decode_token_part(token, 1, _Claims)
     except ValueError as exc:
@@ -120,6 +125,8 @@ def _find_trusted_workload(
 
 def _verify_signature(token: str, keys: Iterable[jwk.Key]) -> None:
     registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+    # The library's default of 512 bytes is too small for a header with a certificate chain (`x5c`).
+    registry.max_header_length = TOKEN_BYTES_MAX
     for key in keys:
         # Malformed keys and headers raise built-in exceptions as well as the library's own.
         with contextlib.suppress(Exception):
@@ -138,8 +145,8 @@ def _validate_claims(claims: _Claims, audience: str, now: int) -> None:
     if claims.exp <= now:
         raise build_rejection(
             f"The token expired {now - claims.exp:.0f} s ago.",
-            "Set COMITY_TOKEN to file:PATH so that rotated tokens are picked up, and don't mount the file with"
-            " subPath.",
+            "Check that the platform is renewing the token. Kubernetes can't while its control plane is down. If"
+            " tokens always expire, set COMITY_TOKEN to file:PATH, and mount the token's whole directory.",
         )
     if claims.nbf > now + LEEWAY_S:
         raise build_rejection("The token is not valid yet.", "Check the clocks of the node and the issuer.")

@@ -155,6 +155,19 @@ def _require_allowed_image(pod: _Pod, reference: PodReference, allowed: Collecti
         )
     statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
     digests = {status.name: match[0] for status in statuses if (match := _DIGEST.search(status.image_id))}
+    names = {container.name for container in (*pod.spec.init_containers, *pod.spec.containers)}
+    is_running = any("running" in status.state for status in pod.status.container_statuses)
+    if not is_running or names - digests.keys():
+        raise build_retryable_error(f"The kubelet has not reported that the pod {reference} is running yet.")
+    sidecars = [container for container in pod.spec.init_containers if container.restart_policy == "Always"]
+    running = {digests[container.name]: container.name for container in (*pod.spec.containers, *sidecars)}
+    # This check comes before the allowlist, because allowing a sidecar's image would not help.
+    if len(running) != 1:
+        raise build_rejection(
+            f"The pod {reference} runs several images (in the containers {', '.join(running.values())}), so the"
+            " node can't tell which one sent the request.",
+            "Remove the sidecar, or turn off the image check with `comity worker trust NAME --any-image`.",
+        )
     for name, digest in digests.items():
         if digest not in allowed:
             raise build_rejection(
@@ -163,15 +176,4 @@ def _require_allowed_image(pod: _Pod, reference: PodReference, allowed: Collecti
                 "If the image is legitimate, run `comity worker trust NAME` with --image for every allowed image,"
                 " including the current ones.",
             )
-    names = {container.name for container in (*pod.spec.init_containers, *pod.spec.containers)}
-    is_running = any("running" in status.state for status in pod.status.container_statuses)
-    if not is_running or names - digests.keys():
-        raise build_retryable_error(f"The kubelet has not reported that the pod {reference} is running yet.")
-    sidecars = [container for container in pod.spec.init_containers if container.restart_policy == "Always"]
-    running = {digests[container.name] for container in (*sidecars, *pod.spec.containers)}
-    if len(running) != 1:
-        raise build_rejection(
-            f"The pod {reference} runs several images, so the node can't tell which one sent the request.",
-            "Remove the sidecar, or trust the workload without --image.",
-        )
-    return running.pop()
+    return next(iter(running))

@@ -153,19 +153,20 @@ def build_personal_data_error(
     else:
         fixes = f"or {fixes}"
     problem = f"The export's allowlist includes personal data: {reasons_text}."
+    first, *others = permitted.export.list_policies_to_change(names) if permitted.export is not None else [""]
+    where, option = (f" in the coalition {first}", f" --coalition {first}") if first else ("", "")
     text = (
         f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
-        f" following to the policy entry for {get_asset_path(permitted)}:"
+        f" following to the policy entry for {get_asset_path(permitted)}{where}:"
         f" `mask = {toml_list}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{extra_hint} If the"
         " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
-        f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
+        f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish{option}`.'
     )
-    if permitted.export is not None:
-        for coalition in permitted.export.shared_in:
-            text += (
-                f" The policy of {coalition} needs the same change, so also run `comity policy publish"
-                f" --coalition {coalition}`."
-            )
+    for coalition in others:
+        text += (
+            f" The policy of {coalition} needs the same change, so also run `comity policy publish"
+            f" --coalition {coalition}`."
+        )
     columns = next(expand_class_to_columns({}, names), None) or {}
     return build_unwritable_error("personal_kept", problem, text, asset=permitted.asset, **columns)
 

@@ -29,6 +29,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
+from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.step_schemas import StepOutcome
 from comity.node.client.version_responses import ExecReport, OutputState
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
@@ -48,7 +49,7 @@ from comity.steps.exec.command_measurement import (
 )
 from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import open_work_folder, prepare_file
-from comity.steps.lifecycle.errors import StepDeferred, StepError, find_token_error
+from comity.steps.lifecycle.errors import StepDeferred, StepError
 from comity.steps.lifecycle.exports import report_audit_mode_output
 from comity.steps.lifecycle.permit_requests import RUNNABLE_OUTCOMES, WAIT_SLICE_S, request_decision
 from comity.steps.lifecycle.staged_output import StagedOutput
@@ -63,7 +64,7 @@ from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import select_credential_or_ticket
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
 from comity.steps.node_access.preview_selection import detect_preview
-from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_version_into_memory
 from comity.steps.storage.files.named_file import NamedFileStore, require_unrestricted_permit
 from comity.steps.storage.files.storage import FormattedFile
@@ -130,15 +131,9 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
         `NodeError`: if the node returns no usable response.
     """
     plan = read_plan(intent)
-    try:
-        validate_plan_assets(plan, intent)
-    except ConfigError as exc:
-        if token_error := find_token_error(exc):
-            raise token_error from None
-        raise
-    client = RetryingClient(
-        create_node_client(find_configured_node(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN)
-    )
+    validate_plan_assets(plan, intent)
+    outage_wait_s = resolve_outage_wait(max(plan.wait_s, DEFAULT_OUTAGE_WAIT_S))
+    client = RetryingClient(create_node_client(find_configured_node(plan.home)), outage_wait_s)
     report: ExecReport = msgspec.to_builtins(_ProcessRunner(plan, client, say).run())
     return report
 

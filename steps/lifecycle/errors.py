@@ -15,7 +15,6 @@ from comity.node.client import (
     NotPermittedError,
     StepResponse,
 )
-from comity.node.client.node_errors import InvalidTokenError, WorkloadUnverifiedError
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
@@ -209,10 +208,10 @@ def translate_node_error(
 ) -> StepError:
     """Convert a failed node request to a step error.
 
-    The result is an `error_class` if the node denied the request, and `NodeUnavailable` otherwise.
+    The result is an `error_class` if the node denied the request. Otherwise, see `build_node_access_error`.
     """
     if not isinstance(error, DENIAL_ERRORS):
-        return build_node_unavailable_error(what, error)
+        return build_node_access_error(what, error)
     causes = [CodedReason(error.code, message=format_clause(error.message))]
     if response is not None and response.outcome == "refuse" and response.causes:
         causes += response.causes
@@ -220,21 +219,13 @@ def translate_node_error(
     return error_class(f"{what}: {error}", causes, response, node_error=error)
 
 
-def find_token_error(error: ComityError) -> NodeError | None:
-    """Return the authentication failure that caused `error`, if any, so that its code and retry flag can be reported.
+def build_node_access_error(what: str, error: ComityError) -> StepError:
+    """Build the error for a step that couldn't use its node. `what` describes the action that failed.
 
-    A worker's token is first checked when it lists the governed assets, which raises `ConfigError` for any failure.
+    The result is `NodeUnavailable` for an outage, and `StepRefused` for a rejected token or a wrong setting.
     """
-    cause = error.__cause__
-    return cause if isinstance(cause, InvalidTokenError | WorkloadUnverifiedError) else None
-
-
-def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:
-    """Build the error for a step that couldn't reach its node. `what` describes the action that failed."""
-    error = find_token_error(error) or error
     node_error = error if isinstance(error, NodeError) else None
     cause = CodedReason(node_error.code if node_error is not None else "config_wrong", message=str(error))
     details = {"hint": node_error.hint if node_error is not None else ""}
-    return NodeUnavailable(
-        f"{what}: {error}", [cause], is_local=False, details=details, node_error=node_error
-    )
+    error_class = NodeUnavailable if error.retryable else StepRefused
+    return error_class(f"{what}: {error}", [cause], is_local=False, details=details, node_error=node_error)

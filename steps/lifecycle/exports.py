@@ -36,7 +36,7 @@ from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX
 from comity.steps.engines.exports import ColumnReporter
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_location import read_project_policies
-from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.node_access.retrying_client import RetryingClient, with_worker_retries
 from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
@@ -411,13 +411,18 @@ def report_audit_mode_output(
 
         described = table()
         if columns := find_contact_columns(described):
-            RetryingClient(client, 0.0).report_contact_columns(
+            _select_report_client(client).report_contact_columns(
                 ContactColumns(escape_asset_name(name), columns)
             )
         output = build_audit_mode_export(response, name)
         if output is not None and (names := _list_column_names(described)):
             shapes = [] if is_duckdb_relation(described) else compute_column_shapes(described)
             send_audit_column_report(client, request, ReturnedColumns(output.asset, names, shapes))
+
+
+def _select_report_client(client: NodeClient) -> NodeClient:
+    """Return the client for a column report. Only a worker waits, since other steps in audit mode need no node."""
+    return with_worker_retries(client) if client.is_worker else RetryingClient(client, 0.0)
 
 
 def send_audit_column_report(client: NodeClient, request: StepRequest, returned: ReturnedColumns) -> None:
@@ -449,7 +454,7 @@ def send_column_report(client: NodeClient, request: StepRequest, returned: Retur
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )
     with contextlib.suppress(NodeError):
-        return RetryingClient(client, 0.0).report_returned_columns(note).warnings
+        return _select_report_client(client).report_returned_columns(note).warnings
     return []
 
 

@@ -246,7 +246,7 @@ class SharedInput:
             if deadline is None:
                 deadline = client.clock() + lifecycle.wait_max_s
                 client.warn(f"Waiting up to {lifecycle.wait_max_s:g} s for {self.name}: {failure.message}")
-            if client.clock() >= deadline:
+            if client.clock() >= deadline and not client.is_reconnecting:
                 code = TRANSFER_BROKEN if self._fetched_bytes else failure.code
                 after = f" (stopped after {self._fetched_bytes / _MB:,.0f} MB)" if self._fetched_bytes else ""
                 text = (

@@ -97,6 +97,9 @@ class Keyring:
                 continue
             if not response.waits_for:
                 break
+            if client.is_reconnecting:
+                client.pause(PAUSE_S)
+                continue
             writers, remaining_s = " and ".join(response.waits_for), deadline - client.clock()
             if remaining_s <= 0:
                 text = (

@@ -10,7 +10,7 @@ from typing import TypeAlias, TypeVar
 from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, ReadResponse, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
-from comity.steps.lifecycle.errors import ReadRefused, build_node_unavailable_error, translate_node_error
+from comity.steps.lifecycle.errors import ReadRefused, build_node_access_error, translate_node_error
 from comity.steps.storage.input_asset import InputAsset, InputRejectedError, find_accepted_version
 from comity.steps.storage.interfaces import KEY_UNAVAILABLE_MESSAGE, StoredVersion, describe_asset_partition
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
@@ -42,7 +42,8 @@ def read_verified_version(
 
     Raises:
         `ReadRefused`: if the node accepts no version, or denies the request.
-        `NodeUnavailable`: if the node doesn't respond, or the connection settings are invalid.
+        `NodeUnavailable`: if the node doesn't respond.
+        `StepRefused`: if the token or the connection settings are invalid.
         `FileError`: if there is no version, or there are several.
     """
 
@@ -65,7 +66,7 @@ def read_verified_version(
         except NodeError as exc:
             raise translate_node_error(ReadRefused, what, exc) from exc
         except ConfigError as exc:
-            raise build_node_unavailable_error(what, exc) from exc
+            raise build_node_access_error(what, exc) from exc
 
     try:
         return find_accepted_version(

@@ -11,9 +11,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from comity.node.client import NodeError
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.errors import ComityError
-from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE
+from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE, build_node_access_error
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion, mark_older_rows
@@ -90,6 +91,15 @@ class SavedOutput(InPlaceOutputWriter):
             raise
         except UnwritableError as exc:
             self.lifecycle.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
+
+    def require_recordable(self) -> None:
+        """On a worker, wait for the node or raise `StepError`, before the store overwrites the recorded data."""
+        if not self.lifecycle.client.is_worker:
+            return
+        try:
+            self.lifecycle.client.get_governed_assets()
+        except NodeError as exc:
+            raise build_node_access_error(f"{self.slots[0].name} was not written", exc) from exc
 
     def may_have_older_rows(self) -> bool:
         """Check whether the table may contain rows from earlier runs. This is used if row counts can't be compared."""

@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
-from comity.node.client import CodedReason, NodeError
+from comity.node.client import CodedReason, NodeError, NodeUnreachableError
 from comity.node.client.share_client import upload_file_part
 from comity.protocol.limits import FILE_RANGE_BYTES
+from comity.steps.lifecycle.errors import build_node_access_error
 from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
@@ -97,11 +98,18 @@ def upload_shared_file(
 
     Raises:
         `UnwritableError`: if the node doesn't accept the file, or the table can't be written as Parquet.
+        `NodeUnavailable`: if the node doesn't respond.
     """
-    sender = _ChunkedUploader(output, should_hash=stored is None)
-    try:
+
+    def send() -> tuple[str, int] | None:
+        sender = _ChunkedUploader(output, should_hash=stored is None)
         write(cast("BinaryIO", sender))
-        sent = sender.finish(stored)
+        return sender.finish(stored)
+
+    try:
+        sent = output.client.run_upload(send)
+    except NodeUnreachableError as exc:
+        raise build_node_access_error(f"Cannot upload {output.permitted.asset} for partners", exc) from exc
     except NodeError as exc:
         message = f"The asset is shared, but the node did not accept its file: {exc}"
         raise UploadRejectedError(CodedReason(exc.code, message=message)) from exc

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 
 from comity.node.client import (
@@ -16,7 +17,6 @@ from comity.node.client import (
     CodedReason,
     DiscardRequest,
     MaterializationRequest,
-    NodeClient,
     NodeError,
     NotPermittedError,
     PermittedOutput,
@@ -277,7 +277,7 @@ class StartedOutput:
     Its methods have the node record whether the output was written or discarded.
     """
 
-    client: NodeClient
+    client: RetryingClient
     response: StepResponse
     permitted: PermittedOutput
     start: StartResponse
@@ -307,8 +307,9 @@ class StartedOutput:
             return measured
         from comity.node.data_subjects.subject_client import upload_subject_index
 
-        index = upload_subject_index(
-            self.client, self.start.start, self.permitted.partition, measured.subjects, salted=measured.salted
+        target = (self.client, self.start.start, self.permitted.partition)
+        index = self.client.run_upload(
+            partial(upload_subject_index, *target, measured.subjects, salted=measured.salted)
         )
         return replace(measured, subjects=None, index=index)
 

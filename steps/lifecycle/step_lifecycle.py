@@ -17,6 +17,7 @@ from comity.node.client import (
     CodedReason,
     InputRead,
     NodeError,
+    NodeNotRunningError,
     OutputSpec,
     PermittedOutput,
     ReadRequest,
@@ -33,7 +34,13 @@ from comity.steps.evidence.loaded_files import LoadedFileMonitor, require_code_u
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle import versions
 from comity.steps.lifecycle.column_copies import ColumnCopyDetector, reject_mixed_columns
-from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, translate_node_error
+from comity.steps.lifecycle.errors import (
+    DENIAL_ERRORS,
+    ReadRefused,
+    StepRefused,
+    WriteRefused,
+    translate_node_error,
+)
 from comity.steps.lifecycle.exports import StepExports, report_table_columns
 from comity.steps.lifecycle.input_evidence import InputFacts, check_evidence_for_older_node
 from comity.steps.lifecycle.keys import Keyring
@@ -646,6 +653,8 @@ class StepLifecycle:
                 f"{name} was stored but not recorded, so governed steps will reject it until it is written"
                 " again"
             )
+            if not isinstance(exc, (*DENIAL_ERRORS, NodeNotRunningError)):
+                what = f"{name} was stored, but may not have been recorded. Write it again, or run `comity inspect`"
             raise translate_node_error(WriteRefused, what, exc, self.response) from exc
         for version in new_versions:
             version.restricted = restricted
@@ -676,12 +685,14 @@ class StepLifecycle:
     # Failures
 
     def report_failure(self, codes: Sequence[str] = ()) -> None:
-        """Report to the node that the step failed, for OpenLineage. If the node is offline, don't wait or retry."""
+        """Report to the node that the step failed, for OpenLineage. Only a step that continues waits for the node."""
         if self.response.permit:
             # Older releases of the node don't support this request.
             with contextlib.suppress(NodeError):
                 failure = FailureRequest(self.response.intent, self.request.run, list(codes))
-                RetryingClient(self.client, 0.0).report_failure(failure)
+                (self.client if SUPERSEDED in codes else RetryingClient(self.client, 0.0)).report_failure(
+                    failure
+                )
 
     def report_stop(self, message: str, codes: list[str]) -> None:
         """Report to the node why this process stopped a permitted step, so that `comity why` can show it."""

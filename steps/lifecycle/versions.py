@@ -16,6 +16,7 @@ from comity.node.client import (
     MaterializationRequest,
     NodeError,
     NodeNotRunningError,
+    NodeUnreachableError,
     PermittedOutput,
 )
 from comity.node.client.problems import format_clause
@@ -165,11 +166,14 @@ def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion])
 def _send_subject_index(version: NewVersion) -> None:
     """Upload the index of the people whose data a version contains to the node.
 
-    If the upload fails, the version is marked so that it can't be committed.
+    If the node rejects it, the version is marked so that it can't be committed.
     """
     if version.problem is None and version.measured is not None:
         try:
             version.measured = version.output.upload_subject_index(version.measured)
+        except NodeUnreachableError as exc:
+            what = f"{version.permitted.asset} was not recorded, so the previous version is unchanged"
+            raise translate_node_error(WriteRefused, what, exc) from exc
         except NodeError as exc:
             message = f"The node did not accept the subject index: {exc}"
             version.problem = UnwritableError(CodedReason("subjects_not_indexed", message=message))

@@ -19,14 +19,14 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client import NodeClient, NodeError, WorkerAccess
+from comity.node.client import NodeClient, WorkerAccess
 from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns, read_audit_mode_patterns
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.node_access.node_location import NodeLocation, create_node_client
-from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.node_access.retrying_client import with_worker_retries
 
 GOVERNED_FILE: Final = "governed.json"
 """The list's file in the node directory. The node writes it at startup and whenever the policy changes."""
@@ -34,8 +34,6 @@ BYTES_MAX: Final = 2_097_152
 """The size limit of the list, which allows about ten thousand policy patterns and as many audit mode patterns."""
 _EXISTING_LOG_MARKERS: Final = ("store.sqlite3", "restored.json")
 """Files that show that a node already has a log. A restored node directory has no asset list until its node starts."""
-WORKER_WAIT_S: Final = 60.0
-"""How long a worker waits for the list. A function may already have done its work by the time the list is needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +87,13 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
     no list, so any asset that isn't in audit mode may be governed.
 
     Raises:
-        `ConfigError`: if the file is unreadable or invalid, or if the node doesn't respond to the worker.
+        `ConfigError`: if the file is unreadable or invalid.
+        `NodeError`: if a worker's request fails.
     """
     if home is None:
         return None
     if isinstance(home, WorkerAccess):
-        return _fetch_for_worker(home)
+        return fetch_governed_assets(with_worker_retries(create_node_client(home)))
     if isinstance(home, LocalNode):
         if not home.ruled:
             return GovernedAssets("", [ALL_ASSETS_PATTERN], observed=AuditModePatterns((ALL_ASSETS_PATTERN,)))
@@ -125,19 +124,16 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
 def may_be_governed(
     home: NodeLocation | None, outputs: Iterable[str], upstream_assets: Iterable[str]
 ) -> bool:
-    """Check whether a policy may cover a step. Only the node's list of governed assets can rule that out."""
+    """Check whether a policy may cover a step. Only the node's list of governed assets can rule that out.
+
+    Raises:
+        `NodeError`: if a worker's request fails.
+    """
     try:
         governed = read_governed_assets(home)
     except ConfigError:
         return True
     return governed is None or governed.is_enforced_for_step(outputs, upstream_assets)
-
-
-def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
-    try:
-        return fetch_governed_assets(RetryingClient(create_node_client(access), WORKER_WAIT_S))
-    except NodeError as exc:
-        raise ConfigError(f"Cannot get the list of governed assets from the node: {exc}") from exc
 
 
 def fetch_governed_assets(client: NodeClient) -> GovernedAssets:

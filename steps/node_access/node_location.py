@@ -15,7 +15,12 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from comity.node.client import NodeClient, WorkerAccess, read_worker_access
-from comity.node.client.connections import HOME_VARIABLE, WORKER_TIMEOUT_S, WORKER_VARIABLES
+from comity.node.client.connections import (
+    HOME_VARIABLE,
+    WORKER_TIMEOUT_S,
+    WORKER_VARIABLES,
+    resolve_outage_wait,
+)
 from comity.node.client.local_node import (
     LAUNCHED_VARIABLE,
     LOCAL_VARIABLE,
@@ -71,6 +76,7 @@ def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: b
     if isinstance(location, WorkerAccess):
         # Report an invalid variable now instead of at the first step.
         location.parse_address()
+        resolve_outage_wait()
     return Path(parse_local_path("home", location)) if isinstance(location, Path) else location
 
 

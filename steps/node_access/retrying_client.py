@@ -8,14 +8,14 @@ nothing twice.
 
 from __future__ import annotations
 
+import http.client
 import logging
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 from comity.node.client import (
-    InvalidResponseError,
     MaterializationRequest,
     MaterializationResponse,
     NodeClient,
@@ -23,17 +23,44 @@ from comity.node.client import (
     NodeNotRunningError,
     NodeTimeoutError,
     NodeUnreachableError,
+    StepRequest,
+    StepResponse,
 )
+from comity.node.client.connections import CONNECT_TIMEOUT_S, resolve_outage_wait
 from comity.node.client.export_schemas import REVIEW_COMMAND, UNCLASSIFIED_MARKER
 from comity.node.client.node_client import RESPONSE_BYTES_MAX
-from comity.node.client.node_errors import WorkloadUnverifiedError
+from comity.node.client.node_errors import (
+    BrokenResponseError,
+    ConnectTimeoutError,
+    ExpiredTokenError,
+    WorkloadUnverifiedError,
+)
 from comity.node.client.problems import format_truncated_list
 from comity.steps.node_access.attesting_client import AttestingClient
 
-NODE_WAIT_S_MIN: Final = 60.0
-"""The minimum time that a command or Python block waits for a stopped node in order to record its finished outputs."""
+CONNECT_TIMEOUT_S_MIN: Final = 1.0
+RECONNECT_S: Final = 60.0
+"""How long after an outage a worker keeps waiting for partners, to which its node first has to reconnect."""
+_NOT_READY_CODES: Final = ("busy", "starting")
+"""The codes with which a running node rejects a request that it will soon accept."""
+_RECONNECTING_CODES: Final = ("governance_missing", "no_quorum")
+"""The codes that are worth waiting for only just after an outage."""
+_UNSENT_ERRORS: Final = (NodeNotRunningError, ConnectTimeoutError, WorkloadUnverifiedError, ExpiredTokenError)
+"""The errors that prove that the node didn't act on a request."""
 RETRY_INTERVAL_S: Final = 0.5
 """The pause between connection attempts. It can be short, because a refused connection is cheap."""
+
+_outage_ended_at: Final[dict[str, float]] = {}
+"""When any client in this process last saw an outage end, by the node's address."""
+
+T = TypeVar("T")
+
+
+def with_worker_retries(client: NodeClient) -> NodeClient:
+    """Make a worker's client wait during outages. Any other client is returned unchanged."""
+    if isinstance(client, RetryingClient) or not client.is_worker:
+        return client
+    return RetryingClient(client, resolve_outage_wait())
 
 
 class RetryingClient(AttestingClient):
@@ -53,17 +80,42 @@ class RetryingClient(AttestingClient):
         pause: Callable[[float], None] = time.sleep,
         notify: Callable[[str], None] | None = None,
     ) -> None:
-        super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # base class attributes
-        self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
-        self._token_file, self._local_node = client._token_file, client._local_node  # noqa: SLF001
+        self._copy_settings(client)
         self._wait_s = wait_s
-        self.clock = clock
+        self._clock = clock
+        self.outage_s = 0.0
+        """The total duration of the outages that this client has waited through."""
         self.pause = pause
         self._notify_early = notify
         self._notify: Callable[[str], None] | None = None
         self._outage_started_at: float | None = None
+        if isinstance(client, RetryingClient):
+            self._outage_started_at = client._outage_started_at  # noqa: SLF001  # an instance of this class
         self._warned: set[str] = set()
         self._unclassified: dict[str, str] | None = None
+
+    def clock(self) -> float:
+        """Return a monotonic time that excludes outages, so that they don't use up a step's other timeouts."""
+        return self._clock() - self.outage_s
+
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether a worker's node has only just returned, so that partners may wrongly appear to be offline."""
+        ended_at = _outage_ended_at.get(str(self._address), float("-inf"))
+        return self.is_worker and time.monotonic() < ended_at + min(RECONNECT_S, self._wait_s)
+
+    def run_upload(self, upload: Callable[[], T]) -> T:
+        """Call a function that uploads a file in chunks, and start it over if the node rejects it after an outage.
+
+        The node syncs only complete files, so a crash of its machine can lose the earlier chunks.
+        """
+        outage_before_s = self.outage_s
+        try:
+            return upload()
+        except NodeError as exc:
+            if self.outage_s == outage_before_s or exc.code not in ("form_invalid", "transfer_broken"):
+                raise
+        return upload()
 
     def enable_retries(self, notify: Callable[[str], None]) -> None:
         """Start retrying requests during node outages, and report each wait to `notify`.
@@ -97,6 +149,23 @@ class RetryingClient(AttestingClient):
                     f" protects them. To list and classify them, run `{REVIEW_COMMAND}`."
                 )
 
+    def submit_step(self, form: StepRequest) -> StepResponse:
+        return self._wait_for_votes_after_outage(super().submit_step(form))
+
+    def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
+        return self._wait_for_votes_after_outage(super().get_step(intent, wait_s))
+
+    def _wait_for_votes_after_outage(self, response: StepResponse) -> StepResponse:
+        while (
+            response.intent
+            and (response.outcome == "held" or (response.outcome == "defer" and not response.needs))
+            and self.is_reconnecting
+        ):
+            self.pause(RETRY_INTERVAL_S)
+            self.outage_s += RETRY_INTERVAL_S
+            response = super().get_step(response.intent)
+        return response
+
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a materialization, logging each of the node's warnings only once across the step's partitions."""
         response = super().record_materialization(form)
@@ -105,6 +174,13 @@ class RetryingClient(AttestingClient):
                 self._warned.add(text)
                 self.warn(text)
         return response
+
+    def _create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
+        connection = super()._create_connection(timeout_s)
+        if (since := self._outage_started_at) is not None:
+            remaining_s = since + self._wait_s - self._clock()
+            connection.timeout = min(CONNECT_TIMEOUT_S, max(remaining_s, CONNECT_TIMEOUT_S_MIN))
+        return connection
 
     def _request_bytes(
         self,
@@ -117,43 +193,72 @@ class RetryingClient(AttestingClient):
     ) -> bytes:
         sent_at: float | None = None
         while True:
-            started_at = self.clock()
+            started_at = self._clock()
             if sent_at is not None:
                 first_sent_ago_s = started_at - sent_at
             try:
                 response = super()._request_bytes(method, path, body, wait_s, bytes_max, first_sent_ago_s)
-            except (NodeNotRunningError, WorkloadUnverifiedError) as exc:
-                self._wait_before_retry(exc)
-            except (NodeUnreachableError, InvalidResponseError) as exc:
-                if isinstance(exc, NodeTimeoutError) and not self.is_worker:
+            except NodeError as exc:
+                if not self._should_wait(exc):
+                    self._end_outage(started_at)
                     raise
-                # The node may have received the request, so flag later attempts as repeats.
-                sent_at = started_at if sent_at is None else sent_at
-                self._wait_before_retry(exc)
+                if sent_at is None and not isinstance(exc, _UNSENT_ERRORS):
+                    # The node may have received the request, so flag later attempts as repeats.
+                    sent_at = started_at
+                self._wait_before_retry(exc, started_at, may_have_arrived=sent_at is not None)
             else:
-                self._outage_started_at = None
+                self._end_outage(started_at)
                 return response
 
-    def _wait_before_retry(self, error: NodeError) -> None:
-        """Pause before a retry, or raise `error` if retries aren't enabled yet or the outage has lasted `wait_s`."""
-        if self._notify is None and not self.is_worker:
-            raise error
-        now = self.clock()
-        if self._outage_started_at is None:
-            self._outage_started_at = now
-            if self._wait_s > 0 and self._notify is not None:
-                self._notify(
-                    f"Waiting up to {self._wait_s:g} s for the node, to record the step's result: {error}"
+    def _should_wait(self, error: NodeError) -> bool:
+        if not self.is_worker and (self._notify is None or isinstance(error, NodeTimeoutError)):
+            return False
+        if error.code in _RECONNECTING_CODES:
+            return self.is_worker and (self._outage_started_at is not None or self.is_reconnecting)
+        return (
+            isinstance(error, NodeUnreachableError | BrokenResponseError | ExpiredTokenError)
+            or error.code in _NOT_READY_CODES
+        )
+
+    def _end_outage(self, ended_at: float) -> None:
+        since, self._outage_started_at = self._outage_started_at, None
+        if since is not None:
+            _outage_ended_at[str(self._address)] = time.monotonic()
+            self.outage_s += max(0.0, ended_at - since)
+
+    def _wait_before_retry(self, error: NodeError, attempted_at: float, *, may_have_arrived: bool) -> None:
+        """Pause before a retry, or raise `NodeUnreachableError` if the outage has lasted `wait_s`."""
+        now, since = self._clock(), self._outage_started_at
+        if since is None:
+            since = self._outage_started_at = attempted_at if isinstance(error, ConnectTimeoutError) else now
+            if now - since < self._wait_s:
+                purpose = ", to record the step's result" if self._notify is not None else ""
+                (self._notify or self.warn)(
+                    f"Waiting up to {self._wait_s:g} s for the node{purpose}: {error}"
                 )
-            elif self._wait_s > 0 and self._notify_early is not None:
-                self._notify_early(f"Waiting up to {self._wait_s:g} s for the node: {error}")
-        remaining_s = self._outage_started_at + self._wait_s - now
+        remaining_s = since + self._wait_s - now
         if remaining_s <= 0:
-            failure = (
-                "did not start" if isinstance(error, NodeNotRunningError) else "did not become available"
-            )
-            if isinstance(error, WorkloadUnverifiedError):
-                failure = "could not verify the workload"
-            message = f"{error.message.removesuffix('.')}. The node {failure} within {self._wait_s:g} s."
-            raise type(error)(message, hint=error.hint) from error
+            # The last attempt may have ended well after the deadline.
+            waited_s = self._wait_s + int(-remaining_s)
+            raise _build_outage_error(error, waited_s, may_have_arrived=may_have_arrived) from error
         self.pause(min(RETRY_INTERVAL_S, remaining_s))
+
+
+def _build_outage_error(error: NodeError, waited_s: float, *, may_have_arrived: bool) -> NodeUnreachableError:
+    """Build the error for an outage that outlasted the wait, given the failure of the last attempt."""
+    if isinstance(error, ExpiredTokenError):
+        failure, error = "The token was not renewed", WorkloadUnverifiedError(error.message, hint=error.hint)
+    elif isinstance(error, WorkloadUnverifiedError):
+        failure = "The node could not verify the workload"
+    elif isinstance(error, NodeNotRunningError):
+        failure = "The node did not start"
+    else:
+        failure = "The node did not become available"
+    # Callers rely on the more specific types to conclude that nothing was recorded.
+    error_class = (
+        type(error)
+        if isinstance(error, NodeUnreachableError) and not may_have_arrived
+        else NodeUnreachableError
+    )
+    message = f"{error.message.removesuffix('.')}. {failure} within {waited_s:g} s."
+    return error_class(message, code=error.code, hint=error.hint)

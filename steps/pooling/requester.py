@@ -28,6 +28,7 @@ from comity.node.client import (
     StepRequest,
     pool_client,
 )
+from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.pool_schemas import (
     CollectRequest,
     CollectResponse,
@@ -352,8 +353,9 @@ def run_pooled_query(
 
 
 def _run_pooled_query_once(
-    client: NodeClient, options: PoolOptions, on_state_change: SiteStateCallback
+    node: NodeClient, options: PoolOptions, on_state_change: SiteStateCallback
 ) -> PoolResult:
+    client = RetryingClient(node, resolve_outage_wait(0.0))
     try:
         if options.table is not None and not fetch_governed_assets(client).is_any_enforced(
             [options.table[0].name]
@@ -382,7 +384,7 @@ def _run_pooled_query_once(
             if not (responded and options.partial):
                 _require_all_responses(query, states)
             packages.result()
-            lifecycle = _begin_step(RetryingClient(client, 0.0), options, compiled, query, responded)
+            lifecycle = _begin_step(client, options, compiled, query, responded)
             collect_requests = (
                 CollectRequest(query.question, site, lifecycle.response.intent) for site in responded
             )
@@ -406,14 +408,14 @@ def _run_pooled_query_once(
 
 
 def _await_sites(
-    client: NodeClient,
+    client: RetryingClient,
     query: PooledQueryEntry,
     sites: Sequence[str],
     wait_max_s: float,
     on_state_change: SiteStateCallback,
     threads: ThreadPoolExecutor,
 ) -> dict[str, CollectResponse]:
-    start_time, states = time.monotonic(), dict[str, CollectResponse]()
+    start_time, states = client.clock(), dict[str, CollectResponse]()
 
     def poll_site(site: str) -> None:
         response = pool_client.fetch_site_response(client, CollectRequest(query.question, site))
@@ -429,7 +431,8 @@ def _await_sites(
         pending = [
             site
             for site in sites
-            if time.monotonic() < start_time + timeouts_by_state.get(states[site].state, 0.0)
+            if client.clock() < start_time + timeouts_by_state.get(states[site].state, 0.0)
+            or (states[site].state == "offline" and client.is_reconnecting)
         ]
         time.sleep(max(0.0, round_ends - time.monotonic()) if pending else 0.0)
     return dict(sorted(states.items()))

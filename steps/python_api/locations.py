@@ -11,11 +11,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from comity.node.client import CodedReason
+from comity.node.client import CodedReason, NodeError
 from comity.node.client.local_node import EXTERNAL_DOMAIN, LOCAL_ENVIRONMENT, LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
-from comity.steps.lifecycle.errors import WriteRefused, build_input_missing_error
+from comity.steps.lifecycle.errors import WriteRefused, build_input_missing_error, build_node_access_error
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
@@ -170,7 +170,10 @@ def _resolve_input_location(asset: Asset, default: Store, node: NodeLocation | N
         return location
     # The step reads the list of governed assets again later, and reports the error then.
     with suppress(ConfigError):
-        location.is_partner_asset = not is_own_asset(asset.name, read_governed_assets(node))
+        try:
+            location.is_partner_asset = not is_own_asset(asset.name, read_governed_assets(node))
+        except NodeError as exc:
+            raise build_node_access_error(f"Cannot look up {asset.name}", exc) from exc
     return PartnerNodeLocation(asset, location.store) if location.is_partner_asset else location
 
 

@@ -74,6 +74,7 @@ class SavedTable(SavedOutput):
             is_counted=True,
         )
         self.upload_shared_files(lambda _: table)
+        self.require_recordable()
 
     def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         return self._verify_stored(self.lifecycle, under_permit, self.value_summary or ValueSummary())

@@ -22,6 +22,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
+from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.export_detection import detect_export
 from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_engine_table
@@ -37,7 +38,7 @@ from comity.steps.lifecycle.errors import (
     StepRefused,
     WriteRefused,
     build_input_missing_error,
-    build_node_unavailable_error,
+    build_node_access_error,
     build_store_error,
     translate_store_errors,
 )
@@ -51,7 +52,7 @@ from comity.steps.node_access.asset_names import (
     explain_invalid_asset_name,
     find_foreign_output_causes,
 )
-from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.governed_assets import fetch_governed_assets, read_governed_assets
 from comity.steps.node_access.launch_tickets import (
     TicketFacts,
     encode_ticket,
@@ -59,7 +60,7 @@ from comity.steps.node_access.launch_tickets import (
     select_credential_or_ticket,
 )
 from comity.steps.node_access.node_location import NodeLocation, create_node_client, resolve_project_node
-from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.python_api.assets import Asset, StoreOrPath, parse_assets, require_string_list
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.python_api.locations import PartnerNodeLocation, resolve_locations
@@ -623,12 +624,11 @@ def _request_permit(
     if isinstance(node, LocalNode) and (notice := node.format_skipped_rules_notice()):
         log.warning("Comity: %s", notice)
     try:
-        client = RetryingClient(
-            create_node_client(node), max(wait_max_s, NODE_WAIT_S_MIN), notify=log.warning
-        )
-        governed = read_governed_assets(node)
-    except ConfigError as exc:
-        raise build_node_unavailable_error(f"Cannot get a decision for step {request.step}", exc) from exc
+        outage_wait_s = resolve_outage_wait(max(wait_max_s, DEFAULT_OUTAGE_WAIT_S))
+        client = RetryingClient(create_node_client(node), outage_wait_s, notify=log.warning)
+        governed = fetch_governed_assets(client) if client.is_worker else read_governed_assets(node)
+    except (ConfigError, NodeError) as exc:
+        raise build_node_access_error(f"Cannot get a decision for step {request.step}", exc) from exc
     for number, location in enumerate(locations):
         asset, store, is_input = location.asset, location.store, number < len(request.inputs)
         if problem := explain_invalid_asset_name(location.name, governed):

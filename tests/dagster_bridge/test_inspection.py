@@ -9,6 +9,7 @@ import pytest
 
 import comity
 from agents import update_node_config
+from comity.node.client import NodeClient, NodeNotRunningError
 from command_line import run_comity
 from ports import find_free_ports
 from stored_projects import IS_THOROUGH, PATH_STORES, list_available_stores, open_project, parse_inspection
@@ -62,6 +63,28 @@ def test_results_in_every_store(project):
     shutil.rmtree(project.data)
     project.data.mkdir()
     expect("unreadable")
+
+
+def test_table_that_a_step_stored_during_an_outage_is_reported_once_its_run_has_ended(project, monkeypatch):
+    def fail(*_):
+        raise NodeNotRunningError("The node is down.")
+
+    project.set_policy({})
+    project.add("visits", build_table(1))
+    assert project.run().success
+    project.assets["visits"].value = build_table(2)
+    for request in ("record_materialization", "report_failure", "report_refusal"):
+        monkeypatch.setattr(NodeClient, request, fail)
+    assert not project.run().success
+    assert project.inspect_statuses() == {"visits": "changed"}
+
+
+def test_missing_dagster_home_is_reported_as_a_wrong_setting(project, monkeypatch, tmp_path):
+    project.set_policy({})
+    project.add("visits", build_table(1))
+    with monkeypatch.context() as patch:
+        patch.setenv("DAGSTER_HOME", str(tmp_path / "missing"))
+        assert project.call("inspect", "*", "--json", status=2).json["error"]["code"] == "config_wrong"
 
 
 def test_governed_data_raises_no_false_alarm(project):

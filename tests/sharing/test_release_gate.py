@@ -42,7 +42,7 @@ def list_read_errors(study, **options):
 def get_status(study):
     """Return the latest version's check according to `share` and `why`, and the doctor's verdicts on shares."""
     (share,) = study.north.comity("share")
-    assert study.north.comity("why", "released", status=None)["share_check"] == share["check"]
+    assert study.north.comity("why", "released", status=None).get("share_check") == share["check"]
     findings = study.north.comity("node", "doctor", status=None)["checks"]
     return share["check"], [finding["verdict"] for finding in findings if finding["check"] == "shares"]
 
@@ -65,6 +65,10 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
     assert get_error_code(write.record) == "share_check_failed"
     write.upload(to_csv(GOOD)).record()
     assert study.read().equals(GOOD)
+
+    study.north.comity("share", "released", "--stop")
+    study.north.comity("share", "released")
+    assert (study.list_shared_generations(), get_status(study)[0]) == ([], None)
 
 
 def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
@@ -124,7 +128,9 @@ def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless
     assert study.read().equals(noted)
 
     monkeypatch.setattr(SharedFileStore, "can_check", property(lambda _: False))
-    assert get_error_code(DirectWrite(study.north.bridge).upload, to_parquet(GOOD)) == "share_check_failed"
+    write = DirectWrite(study.north.bridge)
+    assert get_error_code(write.upload, to_parquet(GOOD)) == "share_check_failed"
+    assert get_error_code(write.record) == "share_check_failed"
 
 
 @pytest.mark.parametrize("top", ["", 'sealed = ["outgoing"]\n'])
@@ -164,15 +170,19 @@ def test_index_that_a_projects_store_drops_is_still_shared(here):
     assert study.read().equals(GOOD[["ward", "days"]])
 
 
-def test_share_that_lacks_the_own_policys_protections_is_reported(here):
-    study = create_shared_study(here, build_policy("open"))
-    here.create_coalition(
-        "home", [study.north], build_policy_toml({"*/released": EXPORT, "*/**": "internal"})
-    )
-    assert study.north.comity("share", "released")[0]["warnings"] == []
-    study.north.comity("share", "released", "--stop")
-    (warning,) = study.north.comity("share", "renamed")[0]["warnings"]
-    assert warning in DirectWrite(study.north.bridge, "renamed").upload(to_csv(GOOD)).record().warnings
+def test_exports_without_listed_columns_are_checked(here):
+    entries = {
+        "*/any": 'outgoing\nkeep = ["*"]',
+        "*/dropped": 'open\ndrop = ["email"]',
+        "*/released": "outgoing",
+    }
+    study = create_shared_study(here, 'closed = ["outgoing"]\n' + build_policy_toml(entries))
+    file, codes = to_parquet(GOOD.assign(email=ADDRESS)), []
+    for name in ("any", "dropped", "released"):
+        study.north.comity("share", name)
+        codes.append(get_error_code(lambda asset: DirectWrite(study.north.bridge, asset).upload(file), name))
+    assert codes == ["personal_kept", "staged_column_not_permitted", "export_unlisted"]
+    assert study.list_shared_generations() == []
 
 
 @contextmanager

@@ -96,6 +96,7 @@ def test_wiped_partition_is_reported_stopped_skipped_and_resumed(study, instance
     assert count_files(study, "sales") == 3
     assert study.north.comity(*command)[0]["stopped_partitions"] == {wiped: "stopped"}
     assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
+    assert len(study.institute.get_latest_version("total", "study")["inputs"]) == 1
 
     both = dg.SpecificPartitionsPartitionMapping([wiped, "b"])
     assert read(study, "sales", partition_mapping=both) == "asset_not_shared"
@@ -197,6 +198,17 @@ def test_stop_applies_per_coalition_and_survives_restart_and_restore(here):
     assert (fetch(study, "a", south), study.list_shared_generations()) == (["asset_not_shared"], [])
     restore_node(here, study.north, back_up_node(study.north))
     assert [share["stopped_partitions"] for share in study.north.comity("share")] == [{"a": "stopped"}] * 2
+
+
+def test_stop_follows_a_share_that_moves_to_another_coalition(here):
+    study, south = create_shared_study(here), here.member(SOUTH)
+    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+    study.release(7, comity.Asset("released", partition="a"))
+    study.north.comity("share", "released", "--stop", "--partition", "a")
+    study.north.comity("share", "released", "--stop")
+    study.north.comity("share", "released", "--to", SOUTH)
+    study.release(7, comity.Asset("released", partition="a"))
+    assert fetch(study, "a", south) == ["asset_not_shared"]
 
 
 def test_stop_covers_released_and_pending_results(here):

@@ -559,6 +559,8 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
             "narrower": keeping("id", more='keep_personal = ["holder"]'),
             "shared": keeping("ID", "ward", "email", more='keep_personal = ["holder"]'),
             "only_in_study": keeping("id"),
+            "allowed_at_home": keeping("ward", more='keep_personal = ["id"]'),
+            "allowed_in_study": keeping("id"),
             "**": "internal",
         }
         here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
@@ -567,6 +569,9 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
             "narrower": keeping("id"),
             "shared": keeping("id", more=lines),
             "only_in_study": keeping("id", "ward"),
+            "allowed_at_home": keeping("id"),
+            "allowed_in_study": keeping("ward", more='keep_personal = ["id"]'),
+            "internal_at_home": keeping("id"),
             "result": keeping("id", "holder", more='plain = ["holder"]'),
         }
         here.create_coalition("study", [north, institute], closed(in_study), PERSONAL_RULE)
@@ -576,8 +581,14 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
         caplog.clear()
         make(north, "only_in_study", "people", lambda people: people[["id", "ward"]])
         assert "To review them, run `comity policy review`." in caplog.text
-        stop = refusal(north, "narrower", "people", lambda people: people.assign(id="zorb@mail.example"))
-        assert "`comity policy publish --coalition study`" in stop
+        for asset, options in {
+            "narrower": ["", " --coalition study"],
+            "allowed_at_home": [" --coalition study"],
+            "allowed_in_study": [""],
+            "internal_at_home": [" --coalition study"],
+        }.items():
+            stop = refusal(north, asset, "people", lambda people: people.assign(id="zorb@mail.example"))
+            assert re.findall("`comity policy publish(.*?)`", stop) == options, asset
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]
         (tmp_path / "own.cedar").write_text(BASE_RULES + PERSONAL_RULE)
         north.comity(

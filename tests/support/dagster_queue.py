@@ -30,6 +30,8 @@ from comity.dagster_bridge import GovernedRunCoordinator, GovernedRunLauncher
 from recording_launcher import RecordingLauncher
 
 IMPLICIT_JOB = "__ASSET_JOB"
+LOCATION = "<<in_process>>"
+"""The name that Dagster gives the queue's code location."""
 
 LAUNCHER = {"module": "comity.dagster_bridge", "class": "GovernedRunLauncher"}
 COORDINATOR = {"module": "comity.dagster_bridge", "class": "GovernedRunCoordinator"}

@@ -37,7 +37,7 @@ _CHANGE_LABELS: Final[Mapping[str, str]] = {
 }
 
 
-def print_coalition_status(out: Console, status: Any) -> None:
+def print_coalition_status(out: Console, status: Any, *, suggests_join: bool = True) -> None:
     """Print a coalition's status, including its members and which of them have signed."""
     number = status["draft"] if status["draft"] is not None else status["epoch"]
     state = _STATE_LABELS.get(status["state"], status["state"])
@@ -85,7 +85,7 @@ def print_coalition_status(out: Console, status: Any) -> None:
         )
     if status["missing"]:
         out.print(f"The file is missing {', '.join(status['missing'])}.")
-    if status["complete"] and len(status["members"]) > 1:
+    if suggests_join and status["complete"] and len(status["members"]) > 1:
         out.print("The file is complete. Each member can now join with:", "  comity coalition join FILE")
     elif status["complete"]:
         out.print("The file is complete.")

@@ -200,7 +200,8 @@ def sign_file(
 def _print_signing_result(
     console: Console, value: Any, original: CoalitionFile, signing: SigningContext
 ) -> None:
-    print_coalition_status(console, value)
+    # The nodes adopt a signed proposal automatically.
+    print_coalition_status(console, value, suggests_join=not value["node_told"])
     if value["node_told"]:
         console.print("The running node has received your signature and will send it to the other members.")
     if original.draft is not None:

@@ -311,7 +311,7 @@ def check(*, as_json: JsonOption = False) -> None:
     workload, it also checks that the workload has an active credential. It does not run a step.
     """
     from comity.node.client import NodeClient, read_worker_access
-    from comity.node.client.connections import NODE_VARIABLE
+    from comity.node.client.connections import NODE_VARIABLE, resolve_outage_wait
     from comity.node.client.platform_tokens import resolve_token
 
     access = read_worker_access()
@@ -320,6 +320,7 @@ def check(*, as_json: JsonOption = False) -> None:
             f"{NODE_VARIABLE} is not set. Run this command on the worker, with the environment variables"
             " printed by `comity worker issue` or `comity worker trust`."
         )
+    resolve_outage_wait()
     client = NodeClient.from_worker_access(access)
     member = client.get_governed_assets().member
     value = {"node": access.node, "member": member}

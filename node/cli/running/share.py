@@ -168,7 +168,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
             f"  The node has version {state.generation}, and stores {state.bytes_kept:,} bytes for this"
             " asset."
         )
-        if not state.missing:
+        if not (state.missing or any(recipient.missing for recipient in state.recipients)):
             yield "  Any recipients you add can also fetch this version."
     elif state.bytes_kept:
         yield (

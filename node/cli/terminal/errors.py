@@ -137,6 +137,7 @@ def get_exit_status(exc: ComityError) -> int:
     from comity.node.client import (
         InvalidRequestError,
         InvalidTokenError,
+        NodeCertificateError,
         NodeUnreachableError,
         RoleForbiddenError,
     )
@@ -145,7 +146,9 @@ def get_exit_status(exc: ComityError) -> int:
 
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError | DeviceError):
         return UNREACHABLE
-    if isinstance(exc, ConfigError | StoreError | InvalidTokenError | RoleForbiddenError):
+    if isinstance(
+        exc, ConfigError | StoreError | InvalidTokenError | NodeCertificateError | RoleForbiddenError
+    ):
         return USAGE
     if isinstance(exc, InvalidRequestError) and exc.code == InvalidRequestError.default_code:
         return USAGE

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -13,6 +13,7 @@ from comity.node.client.stored_data_schemas import (
     PARTITIONS_PER_REQUEST_MAX,
     InspectionResult,
     InspectionsRequest,
+    InspectionsResponse,
     PartitionName,
 )
 from comity.node.core.core import CoalitionCore
@@ -80,32 +81,43 @@ def remember_failed_starts(core: CoalitionCore, intent: bytes) -> None:
 
 
 def save_results(
-    core: CoalitionCore, results: Sequence[InspectionResult], realm: str, reporter: str
-) -> list[PartitionName]:
+    core: CoalitionCore,
+    results: Sequence[InspectionResult],
+    realm: str,
+    reporter: str,
+    finished_runs: Collection[str],
+) -> InspectionsResponse:
     """Store each result in the coalitions that govern or have recorded its asset, and return the ignored partitions.
 
     A result is ignored if it overlaps a write, or if its asset is ungoverned or belongs to a partner.
     """
     realm, now = realm or get_default_environment(core), core.clock.now()
-    coalitions = core.coalitions.list_active_cores()
+    coalitions, response = core.coalitions.list_active_cores(), InspectionsResponse()
     with ExitStack() as batches:
         for coalition in coalitions:
             batches.enter_context(coalition.store.open_batch())
-        ignored = [result for result in results if not _save_result(core, result, realm, reporter)]
+        for result in results:
+            is_saved, runs = _save_result(core, result, realm, reporter, finished_runs)
+            if not is_saved:
+                response.ignored.append(PartitionName(result.asset, result.partition))
+                response.writing_runs.extend(runs)
         for coalition in coalitions:
             coalition.store.delete_unrecorded_inspections(
                 now - UNRECORDED_RESULT_LIFETIME_S, reporter, UNRECORDED_RESULTS_MAX
             )
-    return [PartitionName(result.asset, result.partition) for result in ignored]
+    return response
 
 
-def _save_result(core: CoalitionCore, result: InspectionResult, realm: str, reporter: str) -> bool:
+def _save_result(
+    core: CoalitionCore, result: InspectionResult, realm: str, reporter: str, finished_runs: Collection[str]
+) -> tuple[bool, list[str]]:
+    """Return whether the result was stored, and the runs whose unfinished writes prevented that."""
     asset, partition = resolve_asset_id(core, result.asset), result.partition
     if not matches_type(asset, AssetId):
-        return False
+        return False, []
     versions = dict(list_latest_versions(core, asset, partition, realm))
     if result.actuation.lower() not in ({version.id.hex() for version in versions.values()} or {""}):
-        return False
+        return False, []
     generation = max((version.body.generation for version in versions.values()), default=0)
     coalitions = [
         coalition
@@ -114,8 +126,9 @@ def _save_result(core: CoalitionCore, result: InspectionResult, realm: str, repo
         and (coalition in versions or is_asset_governed(coalition, asset))
     ]
     slot = (realm, asset, partition, generation)
-    if any(_is_being_written(coalition, slot, versions.get(coalition)) for coalition in coalitions):
-        return False
+    runs = {run for each in coalitions for run in _iter_writing_runs(each, slot, versions.get(each))}
+    if writing := sorted(run for run in runs if run not in finished_runs):
+        return False, writing
     name, rank = build_head_name(asset, realm), STATUSES_BY_RANK.index(result.status)
     details = msgspec.json.encode(_build_details(result))
     for coalition in coalitions:
@@ -124,19 +137,22 @@ def _save_result(core: CoalitionCore, result: InspectionResult, realm: str, repo
         coalition.store.save(
             InspectionRow(name, partition, realm, generation, head, rank, core.clock.now(), reporter, details)
         )
-    return bool(coalitions)
+    return bool(coalitions), []
 
 
-def _is_being_written(core: CoalitionCore, slot: tuple[str, str, str, int], version: Version | None) -> bool:
+def _iter_writing_runs(
+    core: CoalitionCore, slot: tuple[str, str, str, int], version: Version | None
+) -> Iterator[str]:
     intent = core.record_set.get(version.body.intent, Intent) if version is not None else None
     since, own_intents = (intent.header.at, [intent.id]) if intent is not None else (0, [])
     restores = core.restore_state.read_restores()[-1:]
-    return any(
-        start.id not in core.failed_starts
+    return (
+        start.body.run.run
+        for start in iter_unfinished_starts(core, slot, since, own_intents)
+        if start.id not in core.failed_starts
         and start.header.at > core.clock.now() - WRITE_DURATION_MAX_S
         # A partner may return a start from before a restore without its result.
         and all(restore.is_before_record(start.record) for restore in restores)
-        for start in iter_unfinished_starts(core, slot, since, own_intents)
     )
 
 

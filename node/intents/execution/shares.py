@@ -114,9 +114,11 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
     share = replace(share, to=sorted(recipients))
     if existing is None:
         # Sharing an asset in another coalition must not bring back its stopped partitions.
-        for other in list_sharing_coalitions(core, asset):
-            inherited = other.shares[asset].stopped_partitions
-            share = replace(share, stopped_partitions=inherited | share.stopped_partitions)
+        for other in core.coalitions:
+            if earlier := other.shares.get(asset) or other.stopped_shares.get(asset):
+                share = replace(
+                    share, stopped_partitions=earlier.stopped_partitions | share.stopped_partitions
+                )
     if request.to or not request.stop:
         share = replace(share, is_restricted=bool(request.to))
     # Stopping a share must take effect even if the disk is full.

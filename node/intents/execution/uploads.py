@@ -66,7 +66,7 @@ def is_upload_complete(core: CoalitionCore, files: SharedFileStore, upload: Uplo
 
 
 def remember_rejection(core: CoalitionCore, upload: Upload) -> None:
-    """Keep an attempt from being recorded without a file, because the node has seen that its output is invalid."""
+    """Keep an attempt from being recorded without a file, because partners would lose the previous version."""
     for _, start in list_starts_across_coalitions(
         *require_own_start_record(core, upload.start), upload.partition
     ):

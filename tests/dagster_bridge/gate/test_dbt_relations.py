@@ -33,6 +33,7 @@ class Shop:
     def __init__(self, project, capsys):
         self.project, self.folder, self._capsys = project, project.folder / "dbt", capsys
         self.target, self.arguments, self.log, self.sent = "prod", ["build"], "", None
+        self.partitions = None
         project.build_definitions = self.build_definitions
         self.query("create table raw as from (values (1, 'Ann', 'a'), (2, 'Bo', 'b')) t(id, name, note)")
         path = str(project.data / "shop.duckdb")
@@ -58,7 +59,7 @@ class Shop:
             return connection.execute(sql).fetchall()
 
     def build_definitions(self):
-        @dbt_assets(manifest=self.manifest)
+        @dbt_assets(manifest=self.manifest, partitions_def=self.partitions)
         def models(context, dbt: DbtCliResource):
             yield from dbt.cli(self.arguments, context=context).stream()
 
@@ -81,13 +82,15 @@ class Shop:
             defs, home=project.node.home, code_root=project.file.parent, purpose="study", **project.options
         )
 
-    def run(self, *assets, target="prod", command="build"):
+    def run(self, *assets, target="prod", command="build", partition=None):
         """Materialize some assets, or run the plain op if there are none, and return whether the run succeeded."""
         self.target, self.arguments, self.sent = target, command.split(), None
         defs = self.build_definitions()
         job = defs.resolve_implicit_global_asset_job_def() if assets else defs.resolve_job_def("plain")
         selection = [dg.AssetKey.from_user_string(name) for name in assets] or None
-        result = job.execute_in_process(asset_selection=selection, raise_on_error=False)
+        result = job.execute_in_process(
+            asset_selection=selection, partition_key=partition, raise_on_error=False
+        )
         self.target, self.log = "prod", self._capsys.readouterr().err
         return result.success
 
@@ -153,6 +156,18 @@ def test_build_with_another_target_does_not_stand_in_for_production(shop):
     assert shop.run("agency/feed", target="dev"), shop.log
     assert shop.list_input_generations("agency/feed") == [1]
     assert (shop.run("send"), shop.sent) == (True, MASKED_ROWS), shop.log
+
+
+def test_partitioned_model_cites_only_the_partition_that_its_target_last_built(shop):
+    shop.partitions = dg.StaticPartitionsDefinition(["a", "b"])
+    shop.set_policy()
+    for target, partition in (("dev", "a"), ("prod", "a"), ("prod", "b")):
+        assert shop.run("people", target=target, partition=partition), shop.log
+    assert not shop.run("agency/feed", target="dev", partition="b")
+    assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
+    assert shop.run("agency/feed", target="dev", partition="a"), shop.log
+    _, *inputs = shop.project.node.comity("lineage", "show", "agency/feed", "--partition", "a")["actuations"]
+    assert [(version["partition"], version["generation"]) for version in inputs] == [("a", 1)]
 
 
 def test_unrecorded_table_of_another_target_is_read_only_if_it_is_a_copy(shop):

@@ -309,3 +309,24 @@ def test_dagster_dev_sets_development_environment_variable() -> None:
     from dagster._cli import dev
 
     assert f'os.environ["{DEV_VARIABLE}"] = "1"' in inspect.getsource(dev)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "storage.event_log.base.AssetEntry.asset_details",
+        "remote_origin.RemoteRepositoryOrigin.get_label",
+        "definitions.assets.job.asset_layer.AssetLayer.executable_asset_keys",
+    ],
+)
+def test_version_check_covers_the_asset_inventory(monkeypatch, name):
+    monkeypatch.setattr(f"dagster._core.{name}", _MissingAttribute())
+    with pytest.raises(ConfigError, match=name.rpartition(".")[2]):
+        check_dagster_compatibility()
+    monkeypatch.undo()
+    check_dagster_compatibility()
+
+
+class _MissingAttribute:
+    def __get__(self, *_):
+        raise AttributeError

@@ -15,7 +15,8 @@ import pytest
 from dagster._core.definitions.reconstruct import ReconstructableJob
 
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
-from dagster_queue import RunQueue, open_run_queue
+from comity.protocol.errors import ConfigError
+from dagster_queue import LOCATION, RunQueue, open_run_queue
 from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
 pytestmark = [
@@ -151,6 +152,52 @@ def test_container_executors_use_inner_launcher_settings(
     pod = asked["spec"]["template"]["spec"]
     assert path == "/apis/batch/v1/namespaces/pipelines/jobs"
     assert (pod["containers"][0]["image"], pod["serviceAccountName"]) == ("ours:2", "dagster")
+
+
+def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
+    tmp_path, node, engine, monkeypatch
+):
+    file = tmp_path / "contained.py"
+    file.write_text(DEFINITIONS)
+    inner, own = kubernetes(tmp_path, engine), kubernetes(tmp_path, engine)
+
+    def open_queue(entry):
+        return open_run_queue(
+            tmp_path / "dagster", file, node.home, launcher={"inner": inner, "ungoverned_locations": [entry]}
+        )
+
+    for entry in (LOCATION, {"name": LOCATION, "inner": own}):
+        with pytest.raises(ConfigError, match="pipelines/dagster"), open_queue(entry) as made:
+            made.launcher.join()
+
+    own["config"] |= {"service_account_name": "finance", "env_vars": ["TEAM=finance"]}
+    engine.creates = CREATED
+    for name, account in (("another", "dagster"), (LOCATION, "finance")):
+        with open_queue({"name": name, "inner": own}) as made:
+            made.submit(job="in_kubernetes")
+            made.run_daemon_iterations()
+        pod = engine.asked.pop()[1]["spec"]["template"]["spec"]
+        assert pod["serviceAccountName"] == account
+
+    with open_queue({"name": LOCATION, "inner": own}) as made:
+        for override in (
+            {"service_account_name": "dagster"},
+            {"serviceAccountName": "dagster"},
+            {"serviceAccountName": "", "serviceAccount": "dagster"},
+        ):
+            run = made.submit(
+                job="in_kubernetes", tags={"dagster-k8s/config": json.dumps({"pod_spec_config": override})}
+            )
+            made.run_daemon_iterations()
+            assert (made.get_status(run), engine.asked) == ("FAILURE", [])
+
+    variables = {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+    assert variables["TEAM"] == "finance"
+    monkeypatch.setenv("COMITY_UNGOVERNED_LOCATION", variables["COMITY_UNGOVERNED_LOCATION"])
+    engine.creates = FORBIDDEN
+    with open_queue({"name": LOCATION, "inner": own}) as made:
+        execute_job(made, tmp_path, "in_kubernetes")
+    assert engine.asked[0][1]["spec"]["template"]["spec"]["serviceAccountName"] == "finance"
 
 
 def test_run_unknown_to_kubernetes_fails_only_after_start_timeout(

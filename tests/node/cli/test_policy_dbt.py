@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
 from command_line import run_comity
 from in_process_nodes import create_member
 from memory_coalition import NORTH, SOUTH
@@ -154,11 +156,21 @@ def test_reports_dbt_patterns_that_match_no_model(place: Path) -> None:
     said = run_comity(*write(place, ORDERS, STAGED, policy=policy), "--home", place / "clinic-north").output
     for hint in (
         "did you mean */orders?",
-        "remove the entry if the model no longer exists",
+        "remove the entry if the model no longer exists, or pass --dagster if it is for a Python asset",
         "did you mean */staging/**?",
     ):
         assert f"[dbt_pattern_unmatched] ({hint})" in said
     assert "These patterns match nothing in the dbt project: */report." in said
+
+
+def test_entries_of_python_assets_are_not_reported_as_missing_models(place: Path) -> None:
+    patterns = ["*/order", "*/staging/upload", "*/staging/gone"]
+    entries = "".join(f'[[assets]]\npattern = "{pattern}"\ndata_class = "other"\n' for pattern in patterns)
+    write(place, model("orders"), STAGED, policy=f'rules = "policy.cedar"\n{entries}')
+    source, project = read_policy(place / "policy.toml"), read_dbt_project(place / "shop")
+    warnings, unused = compare_with_dbt(source, project, NORTH, ["order", "staging/upload"])
+    assert [(each["code"], each["line"]) for each in warnings] == [("dbt_pattern_unmatched", 9)]
+    assert unused == patterns[:2]
 
 
 def test_differences_are_warnings_with_suggested_fixes(place: Path) -> None:

@@ -66,6 +66,17 @@ def test_proposal_matches_no_external_asset(tmp_path):
     assert tuple(name for name in (*written, *external) if policy.find_entry(f"a.example/{name}")) == written
 
 
+def test_lint_does_not_mistake_a_source_or_an_unrelated_table_for_a_renamed_export(tmp_path):
+    partner = ProjectAsset("partner")
+    export = ProjectAsset("partner_export", parents=["partner"])
+    source = propose(tmp_path, [partner, export], lines='keep = ["ward", "login"]')
+    unrelated = ProjectAsset("prices_export", parents=["partner"], selected=["price"])
+    for others in ([], [ProjectAsset("acme", parents=["partner"])], [unrelated]):
+        assert "renamed" not in lint(source, partner, *others)["entry_stale"], others
+    renamed = ProjectAsset("partner_v2", parents=["partner"])
+    assert "likely renamed to partner_v2" in lint(source, partner, renamed)["entry_stale"]
+
+
 def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path):
     export = ProjectAsset("partner_export", parents=["people"])
     source = propose(tmp_path, [PEOPLE, export], lines='keep = ["ward", "login"]\nwithhold = ["email"]')

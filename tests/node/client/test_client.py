@@ -168,9 +168,12 @@ def test_each_error_response_maps_to_its_exception_class(
     assert str(raised.value) == "What went wrong. What to do."
 
 
-def test_non_json_error_response_raises_node_fault(node: FakeNode, client: NodeClient) -> None:
-    node.status, node.raw = 502, b"<html>"
-    with pytest.raises(NodeFaultError, match="status 502"):
+@pytest.mark.parametrize(
+    ("status", "error"), [(500, NodeFaultError), (502, NodeUnreachableError), (404, NodeUnreachableError)]
+)
+def test_non_json_error_response_is_never_a_denial(node, client, status, error):
+    node.status, node.raw = status, b"<html>"
+    with pytest.raises(error, match=f"status {status}"):
         client.submit_step(FORM)
 
 

@@ -32,6 +32,7 @@ from study_coalitions import (
     STUDY_POLICY,
     StudyHarness,
     StudyMember,
+    build_policy_toml,
     wait_until_truthy,
 )
 
@@ -208,3 +209,17 @@ def test_read_only_commands_find_only_current_project_local_node(monkeypatch: py
         assert "local.test" in run_comity("coalition", "show").output
         assert add_command_options("comity approve ID") == f"comity approve --home {node.home} ID"
         assert "is not a node directory" in run_comity("coalition", "leave", status=2).errors
+
+
+def test_signing_a_proposal_does_not_advise_joining(here: StudyHarness) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition("study", [north, institute], build_policy_toml({"*/first": "open"}))
+    site, file = (
+        here.write_policy_files("study", build_policy_toml({"*/**": "open"})),
+        here.place / "next.toml",
+    )
+    north.comity("policy", "publish", site / "policy.toml", "--out", file)
+    draft = north.comity("coalition", "propose", file)["draft"]
+    wait_until_truthy(institute.reader().list_proposals)
+    assert "coalition join" not in institute.run_for_output("coalition", "sign", draft[:16], "--yes")
+    wait_until_truthy(lambda: all(each.reader().get_coalition()["epoch"] == 1 for each in (north, institute)))

@@ -121,7 +121,11 @@ async def test_checks_issuer_audience_subject_signature_and_expiry(api):
         ({}, IMAGE),
         ({"images": [NEXT_IMAGE], "init": [IMAGE]}, NEXT_IMAGE),
         ({"images": [OTHER_IMAGE]}, "401 The container main-0"),
-        ({"images": [IMAGE, OTHER_IMAGE]}, "401 The container main-1"),
+        (
+            {"images": [IMAGE, OTHER_IMAGE]},
+            "401 The pod NAME runs several images (in the containers main-0, main-1)",
+        ),
+        ({"init": [OTHER_IMAGE], "restart_policy": "Always"}, "401 The pod NAME runs several images"),
         ({"init": [OTHER_IMAGE]}, "401 The container init-0"),
         ({"images": [IMAGE, NEXT_IMAGE]}, "401 The pod NAME runs several images"),
         ({"init": [NEXT_IMAGE], "restart_policy": "Always"}, "401 The pod NAME runs several images"),

@@ -86,6 +86,17 @@ async def test_rejects_each_invalid_token_with_its_reason(verifier):
         assert reason in await verifier.reject(token)
 
 
+async def test_accepts_header_with_certificate_chain_up_to_the_token_limit(verifier):
+    [key] = verifier.issuer.keys
+    claims = jwt.decode(verifier.issue(), key).claims
+
+    def issue(certificates):
+        return jwt.encode({"alg": "RS256", "kid": key.kid, "x5c": ["A" * 2_000] * certificates}, claims, key)
+
+    assert await verifier.accept(issue(3))
+    assert "but the maximum is" in await verifier.reject(issue(9))
+
+
 async def test_never_contacts_an_issuer_that_is_not_configured(verifier):
     with run_workload_issuer() as other:
         assert "trusts no workload from" in await verifier.reject(other.issue(JOB_SUBJECT, AUDIENCE))

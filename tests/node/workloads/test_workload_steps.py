@@ -10,8 +10,9 @@ import pytest
 import comity
 import study_coalitions
 from agents import update_node_config
-from comity.dagster_bridge import NodeUnavailable, govern
+from comity.dagster_bridge import NodeUnavailable, StepRefused, govern
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
+from comity.steps.node_access.retrying_client import RetryingClient
 from command_line import run_comity
 from kubernetes_organizations import read_blocks
 from ports import find_free_ports
@@ -28,7 +29,7 @@ INTENT = 'step = "visits"\n[outputs.visits]\nasset = "visits"\nfile = "visits.cs
 @pytest.fixture
 def north(monkeypatch, tmp_path):
     monkeypatch.setattr(study_coalitions, "TAXONOMY", TAXONOMY_TEMPLATE)
-    monkeypatch.setattr("comity.steps.node_access.governed_assets.WORKER_WAIT_S", 0)
+    monkeypatch.setenv("COMITY_OUTAGE_WAIT_S", "0")
     monkeypatch.chdir(tmp_path)
     Path("pipeline.py").touch()
     with run_study_harness() as harness:
@@ -56,19 +57,40 @@ def test_step_is_retryable_after_an_issuer_outage_but_not_a_rejected_token(north
         if not is_outage:
             workload.get_token_file().write_text(issuer.issue(RUNS, "another-audience"))
         with workload.act_as():
-            with pytest.raises(comity.NodeUnavailable) as raised:
+            with pytest.raises(comity.NodeUnavailable if is_outage else comity.StepRefused) as raised:
                 run_python_step()
             assert (raised.value.codes, raised.value.retryable) == ([code], is_outage)
 
             definitions = govern(dg.Definitions([visits]), code_root=Path.cwd(), wait_max_s=0)
-            with pytest.raises(NodeUnavailable) as raised:
+            with pytest.raises(NodeUnavailable if is_outage else StepRefused) as raised:
                 definitions.resolve_implicit_global_asset_job_def().execute_in_process()
             assert raised.value.metadata["comity/causes"].value == [{"code": code}]
-            assert raised.value.retryable == is_outage
+            assert raised.value.retryable == raised.value.allow_retries == is_outage
+            assert raised.value.metadata["comity/outcome"].value == ("unavailable" if is_outage else "refuse")
 
             command = ("exec", "--intent", "visits.toml", "--json", "--", "true")
             error = run_comity(*command, status=3 if is_outage else 2).json["error"]
             assert error["code"] == code
+
+
+def test_step_waits_for_the_platform_to_renew_an_expired_token(north, monkeypatch):
+    with run_workload_issuer() as issuer:
+        lifetime_s, issuer.lifetime_s = issuer.lifetime_s, -1
+        workload = TrustedWorkload(north.home, issuer, "--class", "production")
+        issuer.lifetime_s = lifetime_s
+        with workload.act_as():
+            with pytest.raises(comity.NodeUnavailable) as raised:
+                run_python_step()
+            assert (raised.value.codes, raised.value.retryable) == (["workload_unverified"], True)
+
+            monkeypatch.setenv("COMITY_OUTAGE_WAIT_S", "60")
+            literal = {"COMITY_TOKEN": workload.get_token_file().read_text()}
+            with override_environment(literal), pytest.raises(comity.StepRefused):
+                run_python_step()
+
+            monkeypatch.setattr(RetryingClient, "warn", lambda *_: workload.rotate_tokens())
+            run_python_step()
+    assert north.get_latest_version("visits")["generation"] == 1
 
 
 def test_manual_trusts_an_issuer_with_a_private_ca(north, tmp_path):

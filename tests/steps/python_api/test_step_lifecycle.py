@@ -21,6 +21,7 @@ import pytest
 import comity
 from comity.node.client import CodedReason, NotPermittedError
 from comity.node.messages.catalog import load_catalog
+from fake_node import create_fake_node_directory
 from in_process_nodes import DEADLINE_S
 from lineage_events import list_dataset_names, validate_event
 from script_clinic import NAMES, build_patients_table, read_all_files, run_copy_step, run_source_step
@@ -95,7 +96,10 @@ def test_refused_step_does_not_run_block(outputs):
 def test_missing_input_and_unavailable_node_raise_specific_errors(tmp_path):
     caught(comity.InputMissing, run_copy_step, "own/never_made", "released")
     caught(comity.InputMissing, run_copy_step, "patients", "released", store="elsewhere")
-    caught(comity.NodeUnavailable, run_source_step, "free", home=tmp_path)
+    wrong = caught(comity.StepRefused, run_source_step, "free", home=tmp_path)
+    assert (wrong.codes, wrong.retryable) == (["config_wrong"], False)
+    with create_fake_node_directory() as stopped:
+        assert caught(comity.NodeUnavailable, run_source_step, "free", home=stopped).retryable
 
 
 @pytest.mark.parametrize(
