@@ -4,13 +4,23 @@
 groups:
   - name: comity
     rules:
+      # The three parts cover a target outside Kubernetes, a pod, and a job without any target.
+      # A pod that is pending or deleted has no `up` series, so the rule expects every pod that it saw in the last day.
+      # It ignores the pod's address, so that a replacement that also fails doesn't restart the two minutes, and it
+      # ignores old samples, because a series isn't marked as ended if Prometheus restarts at the same time.
       - alert: ComityNodeDown
-        expr: up{job="comity"} == 0
+        expr: |
+          up{job="comity", pod=""} == 0
+          or (
+            group without (instance) (count_over_time(up{job="comity", pod!=""}[1d]))
+            unless on (cluster, namespace, pod) (up{job="comity"} == 1 and count_over_time(up{job="comity"}[2m]))
+          )
+          or on (job) absent(up{job="comity"})
         for: 2m
         labels:
           severity: page
         annotations:
-          summary: "The node at {{ $labels.instance }} is not responding."
+          summary: "The node {{ with $labels.instance }}at {{ . }} {{ end }}{{ with $labels.pod }}in the pod {{ $labels.namespace }}/{{ . }} {{ end }}is not responding."
           runbook: docs/troubleshooting.md#node-is-down
 
       - alert: ComityNoQuorum

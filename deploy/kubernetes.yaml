@@ -111,7 +111,9 @@ spec:
           securityContext: *confined
           volumeMounts: *mounts
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         # ReadWriteOnce would let two pods on one machine mount the volume.

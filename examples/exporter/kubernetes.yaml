@@ -20,6 +20,7 @@ spec:
             - name: exporter
               image: registry.example/exporter:1.0
               command: [python, export.py]
+              env: [{name: COMITY_OUTAGE_WAIT_S, value: "900"}]
               envFrom:
                 - configMapRef: {name: comity-worker}
                 - secretRef: {name: storage}

@@ -15,7 +15,9 @@ def main() -> int:
     """Generate, build, or serve the documentation according to the arguments, and return the exit status."""
     parser = argparse.ArgumentParser(prog="scripts/docs", description=__doc__)
     parser.add_argument(
-        "--write", action="store_true", help="Regenerate the reference pages from the code first."
+        "--write",
+        action="store_true",
+        help="Regenerate the reference pages and the Helm chart's schema from the code first.",
     )
     parser.add_argument(
         "--serve",

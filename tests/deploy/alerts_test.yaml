@@ -18,6 +18,70 @@ tests:
               summary: The node at n is not responding.
               runbook: docs/troubleshooting.md#node-is-down
 
+  - name: the only pod disappears for ten minutes, and returns with a new address
+    interval: 30s
+    input_series:
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="a"}', values: "1x3 stale"}
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="b"}', values: "_x24 1x20"}
+    alert_rule_test:
+      - {alertname: ComityNodeDown, eval_time: 3m, exp_alerts: []}
+      - alertname: ComityNodeDown
+        eval_time: 4m
+        exp_alerts: &pod_is_down
+          - exp_labels: {severity: page, job: comity, namespace: prod, pod: comity-0}
+            exp_annotations:
+              summary: The node in the pod prod/comity-0 is not responding.
+              runbook: docs/troubleshooting.md#node-is-down
+      - {alertname: ComityNodeDown, eval_time: 11m, exp_alerts: *pod_is_down}
+      - {alertname: ComityNodeDown, eval_time: 12m, exp_alerts: []}
+      - {alertname: ComityNodeDown, eval_time: 20m, exp_alerts: []}
+
+  - name: one of two releases loses its pod
+    interval: 30s
+    input_series:
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="a"}', values: "1x3 stale"}
+      - {series: 'up{job="comity",namespace="staging",pod="comity-0",instance="b"}', values: "1x20"}
+    alert_rule_test:
+      - {alertname: ComityNodeDown, eval_time: 4m, exp_alerts: *pod_is_down}
+
+  - name: a failing pod is replaced by another failing pod
+    interval: 30s
+    input_series:
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="a"}', values: "1x3 0 stale"}
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="b"}', values: "_x7 0x9"}
+    alert_rule_test:
+      - {alertname: ComityNodeDown, eval_time: 4m, exp_alerts: *pod_is_down}
+      - {alertname: ComityNodeDown, eval_time: 7m, exp_alerts: *pod_is_down}
+
+  - name: the series ends without a staleness marker
+    interval: 30s
+    input_series:
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="a"}', values: "1x3"}
+    alert_rule_test:
+      - {alertname: ComityNodeDown, eval_time: 6m, exp_alerts: *pod_is_down}
+
+  - name: an ordinary restart
+    interval: 30s
+    input_series:
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="a"}', values: "1x3 stale"}
+      - {series: 'up{job="comity",namespace="prod",pod="comity-0",instance="b"}', values: "_x5 0 1x20"}
+    alert_rule_test:
+      - {alertname: ComityNodeDown, eval_time: 4m, exp_alerts: []}
+      - {alertname: ComityNodeDown, eval_time: 10m, exp_alerts: []}
+
+  - name: Prometheus has never found the node
+    interval: 30s
+    input_series:
+      - {series: 'up{job="another",instance="n"}', values: "1x9"}
+    alert_rule_test:
+      - alertname: ComityNodeDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: page, job: comity}
+            exp_annotations:
+              summary: The node is not responding.
+              runbook: docs/troubleshooting.md#node-is-down
+
   - name: no quorum
     interval: 30s
     input_series:

@@ -96,6 +96,19 @@ def test_troubleshooting_docs_use_valid_commands() -> None:
     assert find_invalid_commands(PAGE) == []
 
 
+@pytest.mark.parametrize("alert", rules())
+def test_runbook_has_valid_kubernetes_commands(alert: str) -> None:
+    [heading] = re.findall(rf"\| `{alert}` \| \[([^]]+)\]", PAGE)
+    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    commands = re.findall(r"^kubectl .*", section, re.MULTILINE)
+    assert commands
+    for command in commands:
+        assert " -n comity" in command
+        assert (" -i " in command) == (" < " in command)
+        in_pod = command.partition(" -- ")[2].partition(" < ")[0]
+        assert find_invalid_commands(f"$ {in_pod}") == []
+
+
 def test_alert_rules_reference_only_registered_metrics() -> None:
     there = {
         f"{family.name}_total" if family.type == "counter" else family.name

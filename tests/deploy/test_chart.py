@@ -6,7 +6,8 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -16,9 +17,10 @@ import yaml
 
 from chart_pod import CHART, SECRET, TIMEOUT_S, LocalPod, find_object, render_chart, run_helm
 from comity.node.coalition.cards import read_card
-from comity.node.node_dir.config import read_config
+from comity.node.node_dir.config import iter_settings, read_config
 from in_process_nodes import create_short_temp_dir
 from kubernetes_api import ISSUER, KubernetesApi, require_program, run_kubernetes_api
+from manual.chart_schema import SET_BY_CHART
 from system_tools import ROOT
 
 pytestmark = pytest.mark.slow
@@ -46,7 +48,7 @@ def read_values(*headings: str) -> dict[str, Any]:
     return dict(yaml.safe_load("".join(read_blocks(heading, "yaml") for heading in (INSTALL, *headings))))
 
 
-CREATE_KEY, HELM_INSTALL, INIT, TRUST, CREATE_CONFIG_MAP = read_commands(INSTALL)
+CREATE_KEY, HELM_INSTALL, INIT, TRUST, CREATE_CONFIG_MAP, ALLOW_IMAGE = read_commands(INSTALL)
 
 
 @contextmanager
@@ -141,6 +143,18 @@ def test_chart_passes_lint(headings: tuple[str, ...]) -> None:
         ({"persistence": {}}, "synchronously replicated"),
         ({"image": {"repository": "node"}}, "image.tag"),
         ({"settings": {"workers": {"listen": "127.0.0.1:1"}}}, "listen"),
+        ({"settings": {"log_levle": "info"}}, "log_levle"),
+        ({"settings": {"log_level": "verbose"}}, "log_level"),
+        ({"settings": {"gossip": "false"}}, "gossip"),
+        ({"settings": {"withheld_days": 0}}, "withheld_days"),
+        ({"settings": {"login_issuer": "https://a.example"}}, "login_issuer"),
+        ({"settings": {"login": {"isuer": "https://a.example"}}}, "isuer"),
+        ({"settings": {"login": {"groups": "staff"}}}, "groups"),
+        ({"settings": {"login": {"subjects": [248289761001]}}}, "subjects"),
+        ({"settings": {"results": {"seconds": 1.5}}}, "seconds"),
+        ({"settings": {"witness": {"outside": [{"key": "a", "ulr": "b"}]}}}, "ulr"),
+        ({"settings": {"peers": {"b.example": ["b.example:4001"]}}}, "b.example"),
+        ({"secretFiles": {"login.secrets_file": {"name": "a", "key": "b"}}}, "login.secrets_file"),
         ({"policy": {"../home/node.toml": ""}}, "../home"),
         ({"podChecks": {"namespaces": ["$(id)"]}}, "namespaces"),
         ({"metrics": {"serviceMonitor": {"enabled": True}}}, "metrics_token_file"),
@@ -154,6 +168,65 @@ def test_invalid_values_are_rejected(values: dict[str, Any], message: str) -> No
     assert message in done.stderr
 
 
+@pytest.mark.parametrize("kind", ["example", "default", "null"])
+def test_schema_accepts_every_setting(kind: str) -> None:
+    settings: dict[str, Any] = {}
+    secrets = {}
+    for setting in iter_settings():
+        path = f"{setting.table}.{setting.key}".removeprefix(".")
+        if setting.table == "peers":
+            settings["peers"] = tomllib.loads(setting.example) if kind == "example" else None
+        elif path not in SET_BY_CHART:
+            text = getattr(setting, kind, "")
+            table = settings.setdefault(setting.table, {}) if setting.table else settings
+            table[setting.key] = tomllib.loads(f"value = {text}")["value"] if text else None
+        if path.endswith("_file"):
+            secrets[path] = {"name": "a", "key": "b"}
+    render_chart(read_values() | {"settings": settings, "secretFiles": secrets})
+
+
+@pytest.mark.parametrize(("release", "name"), [("comity", ""), ("prod", ""), ("prod", "governance")])
+def test_service_monitor_produces_the_job_name_of_the_alerts(release: str, name: str) -> None:
+    rendered = run_helm(read_values(SERVE) | {"fullnameOverride": name}, "template", release, str(CHART))
+    objects = list(filter(None, yaml.safe_load_all(rendered.stdout)))
+    monitor = find_object(objects, "ServiceMonitor")["spec"]
+    [job] = [
+        service["metadata"]["labels"][monitor["jobLabel"]]
+        for service in objects
+        if service["kind"] == "Service"
+        and monitor["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+        and monitor["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+    ]
+    assert set(re.findall(r'job="(.*?)"', (ROOT / "deploy/alerts.yaml").read_text())) == {job}
+
+
+def test_manual_loads_the_alerting_rules_unchanged() -> None:
+    script = "kubectl() { cat; }\n" + read_blocks("Load the alerting rules", "sh")
+    rule = yaml.safe_load(subprocess.check_output(["/bin/sh", "-c", script], cwd=ROOT))
+    assert rule["spec"] == yaml.safe_load((ROOT / "deploy/alerts.yaml").read_text())
+
+
+def test_openshift_values_remove_the_fixed_ids() -> None:
+    stateful_set = find_object(render_chart(read_values("Install on OpenShift")), "StatefulSet")
+    context = stateful_set["spec"]["template"]["spec"]["securityContext"]
+    assert context.keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+@pytest.mark.parametrize("server_side", ["true", "false"])
+def test_upgrade_adds_the_kind_to_the_immutable_claim_template(
+    api: KubernetesApi, tmp_path: Path, server_side: str
+) -> None:
+    old = shutil.copytree(CHART, tmp_path / "chart")
+    template = old / "templates/statefulset.yaml"
+    text, count = re.subn(r"apiVersion: v1\s+kind: PersistentVolumeClaim\s+", "", template.read_text())
+    assert count == 1
+    template.write_text(text)
+    options = ("-n", "default", f"--server-side={server_side}", "--kubeconfig", str(api.kubeconfig))
+    for action, chart in (("install", old), ("upgrade", CHART)):
+        done = run_helm(read_values(), action, f"claim-{server_side}", str(chart), *options)
+        assert done.returncode == 0, done.stderr
+
+
 def test_release_is_restricted_and_may_only_get_pods(api: KubernetesApi, tmp_path: Path) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
     api.request("POST", "/api/v1/namespaces", {"metadata": {"name": "comity", "labels": labels}})
@@ -164,7 +237,7 @@ def test_release_is_restricted_and_may_only_get_pods(api: KubernetesApi, tmp_pat
     release = ("comity", str(CHART), "-n", "comity", "--kubeconfig", str(api.kubeconfig))
     installed = run_helm(values, "install", *release)
     assert installed.returncode == 0, installed.stderr
-    assert {INIT, TRUST, CREATE_CONFIG_MAP} <= set(split_commands(installed.stdout))
+    assert {INIT, TRUST, CREATE_CONFIG_MAP, ALLOW_IMAGE} <= set(split_commands(installed.stdout))
     assert read_commands("Change the policy")[-1] in run_helm(values, "upgrade", *release).stdout
 
     spec = api.request("GET", "/apis/apps/v1/namespaces/comity/statefulsets/comity")["spec"]
@@ -243,7 +316,7 @@ def test_settings_and_secrets_reach_the_node_unchanged(pod: LocalPod) -> None:
 
     pod.values = read_values()
     for value, message in (
-        ("settings.log_levle=info", "log_level"),
+        ("settings.notify.webhook=nowhere", "notify.webhook"),
         ("member=b.example", "a node for clinic"),
     ):
         with pytest.raises(ChildProcessError, match=message):
@@ -298,31 +371,85 @@ def test_chart_takes_over_the_manifests_volume(pod: LocalPod) -> None:
     assert (pod.volume / "node.toml.before-helm").read_text() == original
 
 
-def test_dagster_accepts_the_example_and_run_tags_change_only_resources(api: KubernetesApi) -> None:
-    from dagster import DagsterRun, instance_for_test
+@pytest.fixture(scope="module")
+def launch(api: KubernetesApi) -> Iterator[Callable[..., Any]]:
+    """A function that launches a run with the example values, and returns the pod spec of its Kubernetes job."""
+    from dagster import instance_for_test
+    from dagster._core.code_pointer import ModuleCodePointer
+    from dagster._core.launcher import LaunchRunContext
+    from dagster._core.origin import JobPythonOrigin, RepositoryPythonOrigin
+    from dagster._core.remote_origin import RegisteredCodeLocationOrigin, RemoteRepositoryOrigin
+    from dagster._core.storage.dagster_run import DagsterRunStatus
+    from dagster._core.test_utils import create_run_for_test
 
     launcher = json.loads(json.dumps(DAGSTER_VALUES["runLauncher"]["config"]["customRunLauncher"]))
-    launcher["config"]["inner"]["config"] |= {
-        "load_incluster_config": False,
-        "kubeconfig_file": str(api.kubeconfig),
-    }
+    for entry in (launcher["config"], *launcher["config"]["ungoverned_locations"]):
+        entry["inner"]["config"] |= {"load_incluster_config": False, "kubeconfig_file": str(api.kubeconfig)}
     coordinator = DAGSTER_VALUES["dagsterDaemon"]["runCoordinator"]["config"]["customRunCoordinator"]
+
+    def launch_run(location: str, tag: object = None, context: object = None, **tags: str) -> Any:
+        pointer = ModuleCodePointer("definitions", "defs", None)
+        repository = RepositoryPythonOrigin(
+            "python", pointer, location, container_context={"k8s": context or {}}
+        )
+        run = create_run_for_test(
+            instance,
+            job_name="job",
+            status=DagsterRunStatus.STARTING,
+            tags={"dagster-k8s/config": json.dumps(tag or {}), **tags},
+            job_code_origin=JobPythonOrigin("job", repository),
+            remote_job_origin=RemoteRepositoryOrigin(
+                RegisteredCodeLocationOrigin(location), "defs"
+            ).get_job_origin("job"),
+        )
+        instance.run_launcher.launch_run(LaunchRunContext(run, None))
+        job = api.request("GET", f"/apis/batch/v1/namespaces/dagster/jobs/dagster-run-{run.run_id}")
+        return job["spec"]["template"]["spec"]
+
     with instance_for_test({"run_launcher": launcher, "run_coordinator": coordinator}) as instance:
         assert type(instance.run_coordinator).__name__ == "GovernedRunCoordinator"
-        gate: Any = instance.run_launcher
+        assert instance.get_concurrency_config().run_queue_config.max_concurrent_runs == -1
+        yield launch_run
 
-        def configure_pod(**tag: Any) -> Any:
-            run = DagsterRun(job_name="job", tags={"dagster-k8s/config": json.dumps(tag)})
-            return gate.get_container_context_for_run(run).run_k8s_config.pod_spec_config
 
-        spec = configure_pod(container_config={"resources": {"limits": {"cpu": "1"}}})
-        assert f"--subject system:serviceaccount:dagster:{spec['service_account_name']} " in TRUST
-        assert get_audience() in json.dumps(spec["volumes"])
-        for tag in (
-            {"container_config": {"command": ["sh"]}},
-            {"pod_spec_config": {"service_account_name": "a"}},
-        ):
-            with pytest.raises(Exception, match="violated the allowed list"):
-                configure_pod(**tag)
-    for values in (DAGSTER_VALUES, DAGSTER_VALUES["dagster-user-deployments"]):
+def test_only_governed_run_pods_get_the_trusted_account_and_token(launch: Callable[..., Any]) -> None:
+    resources = {"container_config": {"resources": {"limits": {"cpu": "1"}}}}
+    spec = launch("pipeline", resources)
+    assert f"--subject system:serviceaccount:dagster:{spec['serviceAccountName']} " in TRUST
+    assert get_audience() in json.dumps(spec["volumes"])
+    assert "dagster.yaml" in [mount.get("subPath") for mount in spec["containers"][0]["volumeMounts"]]
+    assert {"name": "COMITY_OUTAGE_WAIT_S", "value": "900"} in spec["containers"][0]["env"]
+    assert DAGSTER_VALUES["dagsterDaemon"]["runMonitoring"]["startTimeoutSeconds"] > 900
+
+    spec = launch("finance", resources, **{"dagster/code_location": "pipeline"})
+    assert spec["serviceAccountName"] == "finance-runs"
+    assert "volumes" not in spec
+    code = DAGSTER_VALUES["dagster-user-deployments"]
+    for values in (DAGSTER_VALUES, code):
         assert f"--launcher system:serviceaccount:dagster:{values['serviceAccount']['name']} " in TRUST
+    for location in code["deployments"]:
+        assert location["includeConfigInLaunchedRuns"] == {"enabled": False}
+        assert (get_audience() in json.dumps(location)) == (location["name"] == "pipeline")
+
+
+@pytest.mark.parametrize("location", ["pipeline", "finance"])
+def test_tags_and_code_servers_cannot_choose_account_or_namespace(
+    launch: Callable[..., Any], location: str
+) -> None:
+    # Dagster copies a job's tags to its runs, so these cover both kinds of tags.
+    tags = [
+        {"container_config": {"command": ["sh"]}},
+        {"pod_spec_config": {"service_account_name": "dagster-runs"}},
+        {"pod_spec_config": {"serviceAccountName": "dagster-runs"}},
+        {"pod_spec_config": {"service_account": "dagster-runs"}},
+        {"job_metadata": {"namespace": "comity"}},
+        {"pod_template_spec_metadata": {"namespace": "comity"}},
+    ]
+    contexts = [
+        {"service_account_name": "dagster-runs"},
+        {"namespace": "comity"},
+        *({"run_k8s_config": tag} for tag in tags),
+    ]
+    for options in (*({"tag": tag} for tag in tags), *({"context": context} for context in contexts)):
+        with pytest.raises(Exception, match="violated the allowed list"):
+            launch(location, **options)

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import threading
+import time
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -16,11 +19,12 @@ import pytest
 import yaml
 
 import comity
-from exporter_example import MATERIALIZE, assert_permit_applied, build_pipeline_script, read_guide
+from exporter_example import assert_permit_applied, build_pipeline_script, read_guide
 from kubernetes_cluster import PodResult, run_cluster, wait_for
 from kubernetes_dagster import FILES, Dagster
 from kubernetes_exporter import Exporter
 from kubernetes_organizations import Organization, build_script_container, create_study, read_blocks
+from kubernetes_outage import Prometheus, drop_packets, remove_node_pod
 from system_tools import ROOT
 
 pytestmark = [
@@ -43,6 +47,10 @@ with comity.step(inputs=["clinic.example/partner_export"], outputs=["survival"])
     step.write("survival", table)
 print(table.to_dict("list"))
 """
+MATERIALIZE = "dg.materialize([patients, partner_export], resources=defs.resources)\n"
+OUTAGE_S = 600
+START_DELAY_S_MAX = 60
+"""The time that a run may take to start during the outage, including the start of its pod on a busy machine."""
 DIRECT_UPLOAD = (FILES / "direct_upload.py").read_text()
 SHARED_TABLE = "{'ward': ['north', 'south'], 'days': [306, 12]}"
 
@@ -75,6 +83,7 @@ def cluster():
 def study(cluster, tmp_path_factory):
     directory = tmp_path_factory.mktemp("study")
     image = cluster.build_image("pipeline:1.0", FILES / "pipeline")
+    cluster.build_image("finance:1.0", FILES / "finance")
     clinic = Organization(cluster, directory / "clinic", "clinic.example", "comity", "dagster")
     institute = Organization(cluster, directory / "institute", "institute.example", "institute", "research")
     dagster = Dagster(cluster)
@@ -93,7 +102,8 @@ def study(cluster, tmp_path_factory):
     create_study(institute, clinic)
     publish_cookbook_rules(clinic)
     clinic.wait_for_members("study")
-    clinic.run_on_node(f"comity worker trust prod-runs --image {image}")
+    [allow_image] = clinic.read_commands("Install the node", 1)
+    clinic.run(allow_image.replace("sha256:DIGEST", image))
     clinic.run_on_node("comity share partner_export")
     return study
 
@@ -164,18 +174,66 @@ def test_untrusted_service_account_cannot_write_export(study):
     assert_export_refused(study.clinic, "system:serviceaccount:dagster:default", account="default")
 
 
+def test_other_code_location_runs_without_production_credential(cluster, study):
+    dagster = study.dagster
+    run = dagster.launch("invoices", location="finance")
+    dagster.wait_for_success(run)
+    [pod] = dagster.list_pods(run)
+    spec = cluster.get("dagster", f"pod/{pod}")["spec"]
+    assert spec["serviceAccountName"] == "finance-runs"
+    assert "comity-token" not in [volume["name"] for volume in spec["volumes"]]
+
+    # The node rejects the account even if its pod is given a token and production's image.
+    assert_export_refused(study.clinic, "finance-runs' matches no trusted workload", account="finance-runs")
+    tag = json.dumps({"pod_spec_config": {"service_account_name": "dagster-runs"}})
+    run = dagster.launch("invoices", location="finance", **{"dagster-k8s/config": tag})
+    dagster.wait_for_failure(run)
+    assert "violated the allowed list" in dagster.read_log(run)
+    assert not dagster.list_pods(run)
+
+
+def test_steps_run_in_their_own_pods_after_one_role_binding(study):
+    before = study.clinic.list_records("actuation")
+    study.clinic.follow("Run each step in its own pod")
+    try:
+        run = study.dagster.launch(job="step_pods")
+        study.dagster.wait_for_success(run)
+    finally:
+        study.clinic.run("kubectl delete rolebinding dagster-runs -n dagster")
+
+    assert len(study.dagster.list_pods(run)) == 3
+    assert study.clinic.list_records("actuation") > before
+
+
+def test_misspelled_setting_leaves_pod_alone(cluster, study):
+    def read_versions():
+        pod, stateful_set = cluster.get("comity", "pod/comity-0 statefulset/comity")["items"]
+        return pod["metadata"]["uid"], stateful_set["metadata"]["generation"]
+
+    before = read_versions()
+    [upgrade] = study.clinic.read_commands("Change the settings")
+
+    assert "log_levle" in study.clinic.run(f"! {upgrade} --set settings.log_levle=debug 2>&1")
+    assert read_versions() == before
+
+
 def test_launcher_cannot_write_export(study):
     assert_export_refused(study.clinic, "launcher", account="dagster")
 
 
-def test_workload_without_production_class_cannot_write_export(study):
+@pytest.fixture
+def staging(study):
     study.clinic.run("kubectl create serviceaccount staging -n dagster")
     study.clinic.sign(
         "comity worker trust staging --subject system:serviceaccount:dagster:staging --class data-steward --asset '**'"
     )
+    yield "staging"
+    study.clinic.run_on_node("comity worker revoke staging")
 
-    assert_export_refused(study.clinic, "not_production", account="staging")
-    result = study.clinic.run_script(WRITE.format("scratch"), account="staging")
+
+def test_workload_without_production_class_cannot_write_export(study, staging):
+    assert_export_refused(study.clinic, "not_production", account=staging)
+    result = study.clinic.run_script(WRITE.format("scratch"), account=staging)
     assert result.succeeded, result.log
 
 
@@ -270,15 +328,14 @@ def test_held_run_starts_in_its_pod_once_approved(study):
 def test_deleting_node_pod_during_run_loses_no_record(cluster, study):
     clinic, dagster = study.clinic, study.dagster
     run = dagster.launch("patients", "partner_export", pause="true")
-    pod = dagster.wait_for_pod(run)
-    cluster.run(f"kubectl exec -n dagster {pod} -- sh -c 'until test -e /run/pause; do sleep 0.2; done'")
+    dagster.wait_for_pause(run)
     before = clinic.list_records()
 
     # The cordon delays the replacement pod, so the step returns its table while the node is down.
     cluster.run("kubectl cordon machine")
     try:
         cluster.run("kubectl delete pod -n comity comity-0")
-        cluster.run(f"kubectl exec -n dagster {pod} -- sh -c 'echo > /run/pause'")
+        dagster.resume(run)
     finally:
         cluster.run("kubectl uncordon machine")
 
@@ -292,32 +349,100 @@ def test_deleting_node_pod_during_run_loses_no_record(cluster, study):
     study.assert_partner_reads_export()
 
 
-def test_prometheus_scrapes_node_only_with_token(cluster, study):
-    clinic = study.clinic
-    clinic.run(
-        "kubectl create secret generic comity-metrics -n comity --from-literal token=$(openssl rand -hex 32)"
-    )
-    secret = yaml.safe_load(read_blocks("Serve metrics and the web UI", "yaml")[0])["secretFiles"][
-        "metrics_token_file"
-    ]
-    clinic.write_values(clinic.read_values() | {"secretFiles": {"metrics_token_file": secret}})
-    clinic.follow("Change the settings")
-    clinic.wait_for_members("study")
+@pytest.fixture(scope="module")
+def prometheus(study):
+    installed = Prometheus(study.clinic)
+    installed.install()
+    return installed
 
-    cluster.run("kubectl create -n comity -f prometheus.yaml", FILES)
-    cluster.wait_for_pod("comity", "prometheus")
 
-    def query(path: str):
-        url = f"/api/v1/namespaces/comity/pods/prometheus:9090/proxy/api/v1/{path}"
-        return json.loads(cluster.run(f"kubectl get --raw '{url}'"))["data"]
-
-    wait_for(lambda: len(query("query?query=up")["result"]) == 2, "both scrapes")
-    errors = {target["scrapePool"]: target["lastError"] for target in query("targets")["activeTargets"]}
+def test_prometheus_scrapes_node_only_with_token(prometheus):
+    errors = {
+        target["scrapePool"]: target["lastError"] for target in prometheus.get("targets")["activeTargets"]
+    }
     assert not errors["comity"]
     assert "401" in errors["anonymous"]
-    [quorum] = query("query?query=comity_quorum_reachable")["result"]
+    [quorum] = prometheus.get("query?query=comity_quorum_reachable")["result"]
     assert quorum["value"][1] == "1"
-    cluster.run("kubectl delete -n comity -f prometheus.yaml", FILES)
+
+
+def measure_ungoverned_start_delays(dagster: Dagster, phase: str) -> dict[str, float]:
+    return {
+        f"finance's start, {phase}": dagster.measure_start_delay_s(
+            dagster.launch("invoices", location="finance")
+        ),
+        f"start without assets, {phase}": dagster.measure_start_delay_s(dagster.launch(job="housekeeping")),
+    }
+
+
+def watch_waiting_runs(dagster: Dagster, running: list[str], held: list[str], until: float) -> None:
+    """Check repeatedly that no governed run makes progress or fails, and that the daemon is responsive."""
+    while True:
+        assert {dagster.read_status(run) for run in running} == {"STARTED"}
+        for run in held:
+            tags = dagster.read_tags(run)
+            assert tags["comity/hold"] == "held"
+            assert tags["comity/reason"] in ("node_timeout", "node_not_running", "node_unreachable")
+            assert not dagster.list_pods(run)
+        assert time.time() - dagster.read_oldest_heartbeat_time() < 180
+        if time.time() >= until:
+            return
+        threading.Event().wait(min(30, until - time.time()))
+
+
+def test_ten_minute_outage_during_backfill_only_delays_governed_runs(cluster, study, prometheus, capsys):
+    clinic, dagster = study.clinic, study.dagster
+    # Other tests record versions of the export that aren't in Dagster's storage.
+    study.export()
+    baseline = measure_ungoverned_start_delays(dagster, "node up")
+    before = clinic.list_records("actuation")
+    paused = dagster.launch_backfill("visits", "written", "computing")
+    for run in paused:
+        dagster.wait_for_pause(run)
+    assert dagster.run_in_pod(paused[0], "ls /tables/*.parquet").split() == ["/tables/written.parquet"]
+    assert clinic.list_records("actuation") == before
+    wait_for(lambda: "ComityNodeDown" not in prometheus.list_alerts(), "a healthy scrape")
+    # This run passes the launch gate, but the cordon keeps its pod from starting before the outage.
+    cluster.run("kubectl cordon machine")
+    [starting] = dagster.launch_backfill("visits", "starting")
+    wait_for(lambda: dagster.list_pods(starting), "the pending pod")
+    running, stopped_at = [*paused, starting], time.time()
+
+    with remove_node_pod(cluster):
+        gone_at = time.time()
+        cluster.run("kubectl uncordon machine")
+        with drop_packets(cluster):
+            for run in paused:
+                dagster.resume(run)
+            held = dagster.launch_backfill("visits", "north", "south")
+            delays = measure_ungoverned_start_delays(dagster, "packets dropped")
+            watch_waiting_runs(dagster, running, held, until=gone_at + OUTAGE_S / 2)
+        cluster.run("kubectl rollout restart deployment -n dagster -l deployment=pipeline")
+        dagster.wait_until_ready()
+        held += dagster.launch_backfill("visits", "east")
+        delays |= measure_ungoverned_start_delays(dagster, "connections refused")
+        watch_waiting_runs(dagster, running, held, until=gone_at + OUTAGE_S)
+        assert "comity" not in [target["scrapePool"] for target in prometheus.get("targets")["activeTargets"]]
+        assert prometheus.list_alerts() == ["ComityNodeDown"]
+
+    returned_at = time.time()
+    for run in running + held:
+        dagster.wait_for_success(run)
+    alert_s = prometheus.find_first_firing_time("ComityNodeDown", stopped_at) - stopped_at
+    totals = {"outage": returned_at - stopped_at, "alert": alert_s, "recovery": time.time() - returned_at}
+    with capsys.disabled():
+        print(*(f"\n{seconds:6.1f} s  {name}" for name, seconds in (baseline | delays | totals).items()))  # noqa: T201
+    assert max(delays.values()) < START_DELAY_S_MAX
+    assert alert_s < 300
+    for run in running + held:
+        dagster.wait_for_backfill(run)
+    assert len(clinic.list_records("actuation") - before) == len(running + held)
+    inspection = dagster.launch(job="inspection")
+    dagster.wait_for_success(inspection)
+    report = dagster.read_log(inspection)
+    matching = dict(re.findall(r"(?m)^(\w+) +(\d+) +matches its record", report))
+    assert matching.items() >= {"patients": "1", "partner_export": "1", "visits": "6"}.items(), report
+    wait_for(lambda: "ComityNodeDown" not in prometheus.list_alerts(), "the alert to resolve")
 
 
 def test_backup_restores_node_onto_new_volume(study):
@@ -337,6 +462,19 @@ def test_backup_restores_node_onto_new_volume(study):
     study.dagster.wait_until_ready()
     study.export()
     study.assert_partner_reads_export()
+
+
+def test_node_runs_with_ids_like_those_that_openshift_assigns(cluster, tmp_path):
+    clinic = Organization(cluster, tmp_path / "clinic", "clinic.example", "assigned", "assigned")
+    clinic.prepare()
+    values = yaml.safe_load(read_blocks("Install on OpenShift", "yaml")[0])
+    values["podSecurityContext"] |= {"runAsUser": 1000680000, "fsGroup": 1000680000}
+    clinic.write_values(clinic.read_values() | values)
+
+    clinic.follow("Install the node")
+
+    assert clinic.run_on_node("id -u").strip() == "1000680000"
+    cluster.run("kubectl delete namespace assigned --wait=false")
 
 
 def install_manifest(organization: Organization, manifest: str, tag: str) -> None:

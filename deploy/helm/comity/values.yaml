@@ -98,6 +98,7 @@ serviceAccount:
   automountToken: true
 
 # These two contexts meet the `restricted` Pod Security Standard.
+# On OpenShift, which assigns the IDs itself, set runAsUser, runAsGroup, and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

@@ -30,8 +30,12 @@ def generate_page(name: str) -> str:
 
 
 def generate_all_pages() -> dict[Path, str]:
-    """Return the text of every generated page, keyed by path. One of the pages belongs to the specification."""
+    """Return the text of every generated file by path: the reference, a specification page, and the chart's schema."""
+    # Imported lazily, because the environment that only builds the site doesn't have Comity.
+    from manual.chart_schema import SCHEMA_PATH, generate_chart_schema
+
     causes = importlib.import_module(f"{__name__}.causes")
     return {get_page_path(name): generate_page(name) for name in list_page_modules()} | {
-        DOCS / "spec/causes.md": causes.specification()
+        DOCS / "spec/causes.md": causes.specification(),
+        SCHEMA_PATH: generate_chart_schema(),
     }

@@ -9,3 +9,15 @@ postgresql:
   postgresqlUsername: postgres
   postgresqlDatabase: postgres
   postgresqlScheme: postgresql+psycopg2
+# The storage that the manual tells users to add. The path is on the cluster's own machine, and is deleted with it.
+runLauncher:
+  config:
+    customRunLauncher:
+      config:
+        inner:
+          config:
+            run_k8s_config:
+              container_config:
+                volume_mounts: [{name: tables, mount_path: /tables}]
+              pod_spec_config:
+                volumes: [{name: tables, host_path: {path: /var/lib/tables, type: DirectoryOrCreate}}]

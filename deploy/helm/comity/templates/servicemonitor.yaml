@@ -9,6 +9,7 @@ metadata:
   labels:
     {{- merge (include "comity.labels" $ | fromYaml) .labels | toYaml | nindent 4 }}
 spec:
+  # This label of the Service is `comity` for every release, which is the job name that deploy/alerts.yaml expects.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:

@@ -98,7 +98,9 @@ spec:
   {{- if not .Values.persistence.existingClaim }}
   {{- $missing := "Set persistence.storageClass to synchronously replicated block storage. See values.yaml." }}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         # ReadWriteOnce would let two pods on one machine mount the volume.

@@ -1,5 +1,4 @@
 {{- $code := index .Values "dagster-user-deployments" }}
-{{- $location := first $code.deployments }}
 {{- $account := .Values.serviceAccount.name }}
 {{- range .Values.extraManifests }}
 ---
@@ -13,9 +12,14 @@ metadata: {name: {{ . }}}
 {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: dagster-role}
+rules: [{apiGroups: ["", batch], resources: [jobs, jobs/status, pods, pods/log, pods/status, events], verbs: ["*"]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {name: dagster}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: edit}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: dagster-role}
 subjects: [{kind: ServiceAccount, name: {{ $account }}}]
 ---
 apiVersion: v1
@@ -32,22 +36,29 @@ data:
     storage: {postgres: {postgres_url: "postgresql+psycopg2://postgres@postgresql/postgres"}}
     run_launcher: {{ toJson .Values.runLauncher.config.customRunLauncher }}
     run_coordinator: {{ toJson .Values.dagsterDaemon.runCoordinator.config.customRunCoordinator }}
+    run_monitoring: {enabled: true, start_timeout_seconds: {{ .Values.dagsterDaemon.runMonitoring.startTimeoutSeconds }}}
   workspace.yaml: |
-    load_from: [{grpc_server: {host: {{ $location.name }}, port: {{ $location.port }}, location_name: {{ $location.name }}}}]
-{{- $grpc := printf "dagster api grpc -h 0.0.0.0 -p %v %s" $location.port (join " " $location.dagsterApiGrpcArgs) }}
-{{- range list
-  (merge (dict "account" $code.serviceAccount.name "command" $grpc) $location)
+    load_from:
+    {{- range $code.deployments }}
+      - grpc_server: {host: {{ .name }}, port: {{ .port }}, location_name: {{ .name }}}
+    {{- end }}
+{{- $servers := list
   (merge (dict "name" "dagster-daemon" "account" $account "command" "dagster-daemon run -w /workspace.yaml") .Values.dagsterDaemon)
   (merge (dict "name" "dagster-dagster-webserver" "account" $account "port" 80
     "command" "dagster-webserver -h 0.0.0.0 -p 80 -w /workspace.yaml") .Values.dagsterWebserver)
 }}
+{{- range $code.deployments }}
+{{- $grpc := printf "dagster api grpc -h 0.0.0.0 -p %v %s" .port (join " " .dagsterApiGrpcArgs) }}
+{{- $servers = append $servers (merge (dict "account" $code.serviceAccount.name "command" $grpc) .) }}
+{{- end }}
+{{- range $servers }}
 {{- $image := printf "%s:%s" .image.repository .image.tag }}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: {{ .name }}}
+metadata: {name: {{ .name }}, labels: {deployment: {{ .name }}}}
 spec:
-  strategy: {type: Recreate}
+  strategy: {type: {{ empty .dagsterApiGrpcArgs | ternary "Recreate" "RollingUpdate" }}}
   selector: {matchLabels: {app: {{ .name }}}}
   template:
     metadata: {labels: {app: {{ .name }}}}
@@ -61,17 +72,26 @@ spec:
           env:
             - {name: DAGSTER_HOME, value: /opt/dagster/dagster_home}
             - {name: DAGSTER_CURRENT_IMAGE, value: {{ quote $image }}}
-          envFrom: [{configMapRef: {{ first .envConfigMaps | toJson }}}]
+            {{- range .env }}
+            - {{ toJson . }}
+            {{- end }}
+          {{- with .envConfigMaps }}
+          envFrom: [{configMapRef: {{ first . | toJson }}}]
+          {{- end }}
           {{- with .port }}
           readinessProbe: {tcpSocket: {port: {{ . }}}, periodSeconds: 1}
           {{- end }}
           volumeMounts:
             - {name: instance, mountPath: /opt/dagster/dagster_home/dagster.yaml, subPath: dagster.yaml}
             - {name: instance, mountPath: /workspace.yaml, subPath: workspace.yaml}
-            {{- toYaml .volumeMounts | nindent 12 }}
+            {{- range .volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - {name: instance, configMap: {name: dagster-instance}}
-        {{- toYaml .volumes | nindent 8 }}
+        {{- range .volumes }}
+        - {{ toJson . }}
+        {{- end }}
 {{- if .port }}
 ---
 apiVersion: v1

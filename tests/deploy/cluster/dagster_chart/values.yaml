@@ -1,0 +1,3 @@
+# The official chart's defaults.
+dagsterDaemon:
+  runMonitoring: {startTimeoutSeconds: 300}

@@ -1,0 +1,3 @@
+FROM dagster:current
+WORKDIR /app
+COPY definitions.py .
