@@ -223,6 +223,7 @@ class AssetRule(CanonicalStruct, frozen=True):
             of the asset's columns. A leading `*` is a wildcard for whole words: `*email` matches any column name whose
             last word is `email`.
         export: the columns that may be exported.
+        declared_recipient: who the policy's authors say receives the export. Voters never read this field.
     """
 
     pattern: AssetPattern
@@ -233,6 +234,7 @@ class AssetRule(CanonicalStruct, frozen=True):
     bound: bool = False
     column_classes: _ColumnClasses = ()
     export: Export | None = None
+    declared_recipient: ShortText = ""
 
     def list_column_classes(self) -> tuple[ColumnClass, ...]:
         """Return all of this entry's column class assignments, from both `columns` and `column_classes`."""

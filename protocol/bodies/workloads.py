@@ -50,7 +50,7 @@ class _Header(Protocol):
     def subject(self) -> tuple[bytes, ...]: ...
 
 
-class _Record(Protocol):
+class VerifiedRecordLike(Protocol):
     """A record whose signature was verified, as either a node or an audit report represents it."""
 
     @property
@@ -61,15 +61,17 @@ class _Record(Protocol):
     def body(self) -> object: ...
 
 
-_RecordT = TypeVar("_RecordT", bound=_Record)
+_RecordT = TypeVar("_RecordT", bound=VerifiedRecordLike)
 
 
-def has_workload_claim(record: _Record | None) -> bool:
+def has_workload_claim(record: VerifiedRecordLike | None) -> bool:
     """Check whether `record` is an observation about a workload, regardless of who signed it."""
     return record is not None and isinstance(record.body, Observation) and record.body.claim == WORKLOAD_CLAIM
 
 
-def select_workload_observations(version: _Record, candidates: Iterable[_RecordT]) -> list[_RecordT]:
+def select_workload_observations(
+    version: VerifiedRecordLike, candidates: Iterable[_RecordT]
+) -> list[_RecordT]:
     """Return the workload observations about a committed version that were signed by the node that wrote it.
 
     A version's `authority` is the certificate of the writer's node, and no other key's signature verifies under it.
@@ -86,7 +88,7 @@ def select_workload_observations(version: _Record, candidates: Iterable[_RecordT
     ]
 
 
-def find_workload(version: _Record, candidates: Iterable[_Record]) -> Workload | None:
+def find_workload(version: VerifiedRecordLike, candidates: Iterable[VerifiedRecordLike]) -> Workload | None:
     """Return the workload that committed a version, or `None` unless the writer's node reported exactly one."""
     workloads = {
         Workload(*(str(record.body.parameters.get(name, "")) for name in Workload._fields))
