@@ -33,7 +33,7 @@ from comity.dagster_bridge.stored_data.project import (
     open_stored_project,
 )
 from comity.dagster_bridge.stored_data.upstream_classes import UpstreamClasses, add_upstream_classes
-from comity.node.client import PermittedOutput, StepResponse
+from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.node.client.step_schemas import StepOutcome
 from comity.node.client.stored_data_schemas import (
     AdoptionCandidate,
@@ -197,11 +197,15 @@ class _Adoption:
         self.report["needs"] += msgspec.to_builtins(list(response.needs))
         self.outcomes.add(response.outcome)
         lifecycle = StepLifecycle(project.client, request, response, project=project.code.root)
+        skipped_before = sum(map(len, self.skipped.values()))
         try:
-            self._record_permitted(lifecycle, partitions)
+            with lifecycle.report_errors():
+                self._record_permitted(lifecycle, partitions)
         except StepError as exc:
             # Raise the underlying node error, because the command maps each of those errors to an exit status.
             raise exc.node_error or exc from None
+        if sum(map(len, self.skipped.values())) > skipped_before:
+            lifecycle.report_failure([CodedReason("not_adoptable").code])
 
     def _record_permitted(self, lifecycle: StepLifecycle, partitions: Sequence[SelectedPartition]) -> None:
         contents: dict[SelectedPartition, MeasuredVersion | None] = {}

@@ -231,6 +231,7 @@ TABLES: Final = {
     "datasets": TableRetentionRule(),
     "returned": TableRetentionRule(),
     "inspections": TableRetentionRule(),
+    "stopped_steps": TableRetentionRule(),
     "version_facts": TableRetentionRule(),
     "relations": TableRetentionRule(),
     "file_checks": TableRetentionRule(),

@@ -345,8 +345,9 @@ class Gate:
         causes = get_failure_causes(error) if isinstance(error, GovernanceFailure) else []
         codes = [cause.code for cause in causes]
         run, key = context.run_id, context.step.key
+        problems = step.dbt.get_refusals() if step is not None and step.dbt is not None else {}
         if step is not None:
-            step.report_failure(codes)
+            step.report_failure(codes, {model: [problem.code] for model, problem in problems.items()})
             step.exports.report_blocking_personal_columns(causes)
             if "export_unlisted" in codes or "export_unplaced" in codes:
                 step.exports.warn_about_unreached_exports(step.response.outputs)
@@ -357,7 +358,6 @@ class Gate:
                     self.get_client(), RefusalRequest(run, key, outputs, error.description or "", codes)
                 )
         elif step is not None:
-            problems = step.dbt.get_refusals() if step.dbt is not None else {}
             for model, problem in problems.items():
                 report_model_columns(step, model)
                 step.exports.report_blocking_personal_columns([problem])

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -112,6 +113,8 @@ from comity.node.intents.execution.list_uses import check_suspect_inputs, track_
 from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.execution.relation_builds import remember_build
+from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
+from comity.node.intents.execution.stop_observations import record_stop
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
@@ -132,6 +135,24 @@ routes = create_role_routes("bridge")
 @routes.post("/steps", StepResponse)
 async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
+    note_stop = partial(
+        note_stopped_step, at.core, "check", body.run, [output.asset for output in body.outputs]
+    )
+    try:
+        response = await _decide_step(at, body)
+    except RequestRefusedError as exc:
+        # A client repeats its request after a server error.
+        if exc.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            await at.service.call(note_stop, [exc.code])
+        raise
+    if response.outcome == "refuse" and not response.intent:
+        await at.service.call(note_stop, [cause.code for cause in response.causes])
+    elif response.left_out:
+        await at.service.call(note_refused_outputs, at.core, response)
+    return build_json_response(response)
+
+
+async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
     await at.authorize_request(body)
     if body.follows:
         await at.authorize_request(parse_hex_id(body.follows, "follows"))
@@ -181,7 +202,7 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     if at.retry_age_s is None:
         warnings = at.project_rules.filter_new_warnings(body, warnings)
     unchecked = at.dependencies.sharing.served_assets.list_unchecked_assets(at.service, at.worker, body.run)
-    return build_json_response(replace(response, warnings=warnings, lists_served_assets=bool(unchecked)))
+    return replace(response, warnings=warnings, lists_served_assets=bool(unchecked))
 
 
 async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest) -> StepResponse:
@@ -219,6 +240,7 @@ async def get_step_status(
     wait_s = min(wait_s, at.dependencies.config.wait_max_s)
     response = await api_steps.wait_for_decision(at.service, parse_record_id(intent), wait_s)
     if response.outcome in ("execute", "restrict"):
+        await at.service.call(note_refused_outputs, at.core, response)
         # The approvals and reviews that the step relies on are known only once it is permitted.
         response = replace(
             response,
@@ -384,11 +406,13 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
 
 @routes.post("/failures", FailureResponse)
 async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Response:
-    """Report that a step failed."""
+    """Report that a permitted step failed or was blocked. The node signs the report."""
     await at.authorize_request(body)
     # A node that sends no events has always accepted a report whose ID is malformed.
     with contextlib.suppress(RequestRefusedError):
-        await at.service.call(remember_failed_starts, at.core, parse_hex_id(body.intent, "intent"))
+        intent = parse_hex_id(body.intent, "intent")
+        await at.service.call(remember_failed_starts, at.core, intent)
+        await at.service.call(record_stop, at.core, intent, body)
     if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
     return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, body)

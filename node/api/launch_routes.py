@@ -27,6 +27,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES
+from comity.node.intents.execution.stop_list import note_refused_steps
 from comity.node.intents.runs import held_run_updates, launches
 
 routes = create_role_routes("bridge")
@@ -67,7 +68,9 @@ async def request_launch_decisions(at: NodeContextParam, body: LaunchRequest) ->
         await service.call(launches.explain_launched_step, core, body, unit, defaults, reachable)
         for unit in body.later
     ]
-    return build_json_response(LaunchResponse(decided, later, held_already))
+    launch = LaunchResponse(decided, later, held_already)
+    await service.call(note_refused_steps, core, body, launch)
+    return build_json_response(launch)
 
 
 @routes.post("/launches/standings", list[HeldRunStatus])

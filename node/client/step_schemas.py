@@ -86,6 +86,8 @@ class FailureRequest:
     intent: str
     run: str
     codes: list[str] = field(default_factory=list[str])
+    codes_by_asset: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The causes for individual outputs, such as dbt models, which replace `codes` for those outputs."""
 
 
 @dataclass(frozen=True, slots=True)

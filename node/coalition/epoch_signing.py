@@ -101,7 +101,7 @@ def draft_genesis(
         quorum=quorum,
         founded_from=founded_from,
     )
-    require_supported_policies(policies, body.engines)
+    require_supported_policies(policies, body.engines, is_shared=len(body.members) > 1)
     draft = sign_epoch(identity, body, now, number=0)
     coalition_identity = replace(identity, coalition=draft.id)
     records = sign_policy_records(coalition_identity, taxonomy, policies, now, number=0)

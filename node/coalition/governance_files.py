@@ -39,6 +39,7 @@ from comity.node.coalition.policy_file_keys import (
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.coalition.table_terms import list_missing_pooling_entries, parse_pooled_tables
 from comity.node.coalition.warnings import FileWarning, collect_lint_warnings
+from comity.node.derived_state.export_entries import is_export_entry
 from comity.node.node_dir.private_files import read_file, read_toml
 from comity.protocol.bodies.governance import (
     AssetRule,
@@ -236,6 +237,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             data_class=e.data_class,
             columns=e.list_classified_columns(),
             rows_by=e.rows_by,
+            declared_recipient=e.declared_recipient.strip(),
             unbound=e.unbound is True,
             bound=e.unbound is False,
             column_classes=(*shared, *_compile_column_classes(document, position, parsed_file)),
@@ -247,6 +249,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     rules_path = path.parent / parsed_file.rules if parsed_file.rules else path
     cedar_rules = read_rules(rules_path, texts) if parsed_file.rules else build_default_rules(assets)
     assets = compile_exports(document, parsed_file, assets, cedar_rules)
+    _validate_declared_recipients(document, assets)
     lines = compile_entry_settings(document, parsed_file.assets, assets, cedar_rules)
     rules = cedar_rules + lines.rules
     standard = {
@@ -285,6 +288,13 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     )
     lines.lint_generated_rules(policy)
     return PolicySource(parsed_file.name, policy, rules_path, lines)
+
+
+def _validate_declared_recipients(document: TomlDocument, entries: Sequence[AssetRule]) -> None:
+    for position, entry in enumerate(entries):
+        if entry.declared_recipient and not is_export_entry(entry):
+            problem = 'only an export can have a recipient. Set data_class = "outgoing", or remove this key.'
+            raise document.build_error(("assets", position, "declared_recipient"), problem)
 
 
 def _build_purposes(parsed_file: PolicyFile, default_purpose: str) -> tuple[Purpose, ...]:

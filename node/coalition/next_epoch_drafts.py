@@ -129,7 +129,7 @@ def draft_next_epoch(
         epoch_fields["taxonomy"] = compute_body_digest(taxonomy)
     if changes.get("policies") is not None:
         epoch_fields["policies"] = compute_policy_digests(policies)
-    require_supported_policies(policies, epoch_fields["engines"])
+    require_supported_policies(policies, epoch_fields["engines"], is_shared=len(next_members) > 1)
     epoch_fields["suites"] = _compute_next_suites(before, epoch_fields["members"])
     draft = sign_epoch(identity, msgspec.structs.replace(before, **epoch_fields), now, number=number)
     records = sign_policy_records(identity, taxonomy, policies, now, number=number)

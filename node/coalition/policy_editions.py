@@ -23,8 +23,13 @@ from comity.protocol.decision_inputs.editions import (
 from comity.protocol.errors import ConfigError
 
 
-def require_supported_policies(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) -> None:
+def require_supported_policies(
+    policies: Sequence[NamedPolicy], engines: Iterable[bytes], *, is_shared: bool = True
+) -> None:
     """Check that an epoch's policies stay within the limits and features that its nodes support.
+
+    Args:
+        is_shared: Whether the epoch has more than one member.
 
     Raises:
         `ConfigError`: if a policy exceeds a limit or needs a newer feature. The message explains which one, and how to
@@ -36,6 +41,13 @@ def require_supported_policies(policies: Sequence[NamedPolicy], engines: Iterabl
         " higher limits and newer features."
     )
     for entry in policies:
+        if is_shared and (
+            declaring := [rule.pattern for rule in entry.policy.assets if rule.declared_recipient]
+        ):
+            raise ConfigError(
+                f"Policy {entry.name} sets declared_recipient for {declaring[0]}, which would reveal that recipient to"
+                " your partners. Move the setting to your organization's own policy."
+            )
         exceeded = find_limit_violation(entry.policy, edition)
         if exceeded is not None:
             is_new = not exceeded.limit and exceeded.what != "column_classes"

@@ -111,6 +111,9 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         own_writes: The functions that the asset's code may call to write or upload data directly, such as `["to_csv"]`,
             or the key of the asset's IO manager. Steps read this setting directly from the file, and don't warn about
             these writes.
+        declared_recipient: Who receives this export, such as `"Mailer Inc. (newsletter)"`. The web UI and audit reports
+            show it as the policy's claim, and it doesn't affect any decision. Only a policy that isn't shared with
+            partners can set it.
         rows_by: The column to group rows by when a `min_group_rows` obligation doesn't specify a column.
         unbound: Who may read versions that have no content hash: all members (`true`) or no one (`false`). By default,
             only the organization that wrote a version may read it. Setting this to `true` also allows `digest=False` in
@@ -150,6 +153,7 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     withhold: _Columns = ()
     harmless: tuple[str, ...] = ()
     own_writes: tuple[str, ...] = ()
+    declared_recipient: ShortText = ""
     rows_by: ShortText = ""
     unbound: bool | None = None
     columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
@@ -350,6 +354,7 @@ EXPECTED_VALUE_HINTS: Final = {
     "releases": "an array of at most 256 [[releases]] tables",
     "sealed": 'a list of data classes such as ["health"], placed before the first table header',
     "sentences": "a table that maps each rule's @id to a sentence of at most 255 characters",
+    "declared_recipient": 'one line of at most 255 characters, such as "Mailer Inc."',
     "rows_by": "a column name of at most 255 characters",
     "rules": "the path to a Cedar file, relative to this file",
     "unbound": "true or false",

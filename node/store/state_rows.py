@@ -251,6 +251,18 @@ class ReturnedColumnsRow(TableRow, frozen=True):
     note: bytes
 
 
+class StoppedStepRow(TableRow, frozen=True):
+    """One day's stops of one kind, as JSON. See `node/derived_state/stopped_steps.py`.
+
+    `slot` is the day's number modulo the number of retained days, and `kind` is a digest.
+    """
+
+    table = "stopped_steps"
+    slot: int
+    kind: bytes
+    entry: bytes
+
+
 class SubtreeRootRow(TableRow, frozen=True):
     """The cached Merkle root of the `count` log leaves that start at position `first`.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 11
+SCHEMA_VERSION: Final = 12
 """The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -220,6 +220,8 @@ CREATE TABLE file_checks (
     asset VARCHAR, partition VARCHAR, name VARCHAR, start BLOB, was_closed SMALLINT, level VARCHAR, file BLOB,
     PRIMARY KEY (asset, partition, name)
 )""",
+    12: """
+CREATE TABLE stopped_steps (slot BIGINT, kind BLOB, entry BLOB, PRIMARY KEY (slot, kind))""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

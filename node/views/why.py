@@ -57,6 +57,7 @@ from comity.node.derived_state.record_lookup import (
 )
 from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
+from comity.node.derived_state.stopped_steps import iter_blocks_before_restart
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
@@ -973,7 +974,7 @@ def _list_recent_refusals(
     """
     refusals = [
         (at, report)
-        for at, report in reversed(core.refusals)
+        for at, report in (*reversed(core.refusals), *iter_blocks_before_restart(core, since))
         if (at > since or (at == since and is_copy_refusal(report))) and concerns(report)
     ]
     return [

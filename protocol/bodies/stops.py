@@ -10,11 +10,10 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterable, Iterator
-from itertools import groupby
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from comity.protocol.bodies.execution import Observation, Permit
-from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.bodies.outcome import Parameter, convert_indices_to_ranges
 from comity.protocol.bodies.workloads import VerifiedRecordLike
 from comity.protocol.limits import NAME_BYTES_MAX, PARTITION_GROUPS_MAX
 from comity.protocol.serialization.identifiers import Code, matches_type
@@ -38,18 +37,15 @@ class Stop(NamedTuple):
     def to_parameters(self) -> Iterator[dict[str, Parameter]]:
         """Yield the parameters of one observation, or of several if the outputs don't fit in one."""
         causes = next(iter(_wrap_words(self.causes)), "")
-        for outputs in _wrap_words(_format_ranges(self.outputs)):
+        ranges = convert_indices_to_ranges(self.outputs)
+        for outputs in _wrap_words(
+            f"{first}-{last}" if first < last else str(first) for first, last in ranges
+        ):
             yield {"status": self.status, "outputs": outputs, **({"causes": causes} if causes else {})}
 
 
 def _wrap_words(words: Iterable[str]) -> list[str]:
     return textwrap.wrap(" ".join(words), NAME_BYTES_MAX, break_on_hyphens=False)
-
-
-def _format_ranges(numbers: Iterable[int]) -> Iterator[str]:
-    for _, run in groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0]):
-        first, *rest = (number for _, number in run)
-        yield f"{first}-{rest[-1]}" if rest else str(first)
 
 
 def read_stop(permit: VerifiedRecordLike, record: VerifiedRecordLike) -> Stop | None:

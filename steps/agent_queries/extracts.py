@@ -109,6 +109,17 @@ def write_extract(
         `ComityError`: if the step may not start, a version can't be read, or the permit can't be applied to it.
     """
     lifecycle = StepLifecycle(client, permit.form, permit.answer)
+    with lifecycle.report_errors():
+        _write_permitted_tables(extract, lifecycle, permit, tables, sources)
+
+
+def _write_permitted_tables(
+    extract: Extract,
+    lifecycle: StepLifecycle,
+    permit: PermittedStep,
+    tables: Sequence[ExtractTableSpec],
+    sources: Sequence[DataSource],
+) -> None:
     lifecycle.start(permit.answer.outputs, has_read=True)
     outputs = {
         get_extract_source(output.asset): lifecycle.get_started_output(output)
@@ -305,7 +316,8 @@ def begin_result_write(
     )
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     lifecycle.sealable_assets.add(output.asset)
-    lifecycle.start([output], has_read=True)
+    with lifecycle.report_errors():
+        lifecycle.start([output], has_read=True)
     return PendingResultWrite(lifecycle, store, slot, result)
 
 
@@ -323,7 +335,7 @@ def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
     ).permitted
     to_apply, keys, applies_list = pending.result.prepare_permit(str(result), permitted)
     table = read_query_result(ParquetTable(getattr(file, "opened", None) or file.data))
-    with closing(StagedOutput(lifecycle, store, {slot: table})) as output:
+    with lifecycle.report_errors(), closing(StagedOutput(lifecycle, store, {slot: table})) as output:
         output.remaining_permit, output.kind = to_apply, PANDAS
         output.prepare_result()
         (version,) = output.versions

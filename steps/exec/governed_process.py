@@ -232,7 +232,8 @@ class _ProcessRunner:
             measurement=measurement,
         )
         try:
-            self._run_and_commit(lifecycle, report)
+            with lifecycle.report_errors():
+                self._run_and_commit(lifecycle, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
             lifecycle.report_stop(exc.cause.describe(), [exc.cause.code])
@@ -313,8 +314,13 @@ class _ProcessRunner:
                 except FileError as exc:
                     # Continue, so that the other outputs are still processed and reported.
                     entry.causes.append(_to_cause(exc))
-        if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
-            lifecycle.report_failure(codes)
+        by_asset = {
+            plan.outputs[name].asset: [cause.code for cause in entry.causes]
+            for name, entry in report.outputs.items()
+            if entry.causes
+        }
+        if by_asset:
+            lifecycle.report_failure([code for codes in by_asset.values() for code in codes], by_asset)
 
     def _build_initial_report(self, response: StepResponse) -> ProcessReport:
         """Build the report from the node's decision, before the command is started."""

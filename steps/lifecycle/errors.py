@@ -157,6 +157,15 @@ class NodeUnavailable(StepError):
     """The node didn't respond. This doesn't mean that the step was refused, so a retry may succeed."""
 
 
+def list_cause_codes(error: BaseException) -> list[str]:
+    """Return the codes of the causes for which Comity raised an error. An error in a step's own code has none."""
+    if isinstance(error, StepError):
+        return error.codes
+    if isinstance(error, UnwritableError):
+        return [error.cause.code]
+    return [error.code] if isinstance(error, NodeError) else []
+
+
 def _get_cause_retryability(cause: CodedReason) -> bool | None:
     from comity.node.client.retries import get_retry_flag
 

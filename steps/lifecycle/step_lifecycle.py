@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -39,6 +39,7 @@ from comity.steps.lifecycle.errors import (
     ReadRefused,
     StepRefused,
     WriteRefused,
+    list_cause_codes,
     translate_node_error,
 )
 from comity.steps.lifecycle.exports import StepExports, report_table_columns
@@ -684,12 +685,25 @@ class StepLifecycle:
 
     # Failures
 
-    def report_failure(self, codes: Sequence[str] = ()) -> None:
-        """Report to the node that the step failed, for OpenLineage. Only a step that continues waits for the node."""
+    @contextlib.contextmanager
+    def report_errors(self) -> Generator[None]:
+        """Report any error in the block as this step's failure, with its causes if Comity raised it."""
+        try:
+            yield
+        except BaseException as error:
+            self.report_failure(list_cause_codes(error))
+            raise
+
+    def report_failure(
+        self, codes: Sequence[str] = (), by_asset: Mapping[str, list[str]] | None = None
+    ) -> None:
+        """Report that the step won't record its remaining outputs. Only a step that continues waits for the node."""
         if self.response.permit:
             # Older releases of the node don't support this request.
             with contextlib.suppress(NodeError):
-                failure = FailureRequest(self.response.intent, self.request.run, list(codes))
+                failure = FailureRequest(
+                    self.response.intent, self.request.run, list(codes), dict(by_asset or {})
+                )
                 (self.client if SUPERSEDED in codes else RetryingClient(self.client, 0.0)).report_failure(
                     failure
                 )

@@ -395,9 +395,12 @@ def _run_pooled_query_once(
                     strict=True,
                 )
             )
-        _require_all_responses(query, fetched)
-        files = {site: _verify_and_unseal_response(lifecycle, response) for site, response in fetched.items()}
-        pool_result = _pool_and_record(lifecycle, options, compiled, query, states | fetched, files)
+        with lifecycle.report_errors():
+            _require_all_responses(query, fetched)
+            files = {
+                site: _verify_and_unseal_response(lifecycle, response) for site, response in fetched.items()
+            }
+            pool_result = _pool_and_record(lifecycle, options, compiled, query, states | fetched, files)
     except NodeError as exc:
         raise translate_node_error(StepRefused, "The pooled query failed", exc) from exc
     basis = f"The result is based on data from {', '.join(files)}."
@@ -515,13 +518,14 @@ def _begin_step(
         exchange_copy_assets={query.pooled_asset},
         sealable_assets={query.pooled_asset},
     )
-    recording.require_unrestricted_output(
-        lifecycle, lifecycle.require_permitted_output(query.pooled_asset, "")
-    )
-    if options.table is not None:
-        with translate_store_errors(WriteRefused, f"{options.table[0].name} was not written", response):
-            lifecycle.require_writable_store(options.table[1], [options.table[0]])
-    lifecycle.start(lifecycle.require_all_outputs_permitted(), has_read=True)
+    with lifecycle.report_errors():
+        recording.require_unrestricted_output(
+            lifecycle, lifecycle.require_permitted_output(query.pooled_asset, "")
+        )
+        if options.table is not None:
+            with translate_store_errors(WriteRefused, f"{options.table[0].name} was not written", response):
+                lifecycle.require_writable_store(options.table[1], [options.table[0]])
+        lifecycle.start(lifecycle.require_all_outputs_permitted(), has_read=True)
     return lifecycle
 
 

@@ -290,6 +290,8 @@ def _format_asset_columns(asset: Any) -> str:
     ]
     parts += _format_export_settings(asset["export"]) if "export" in asset else []
     parts.append(_format_column_classes(asset.get("column_classes", ())))
+    if recipient := asset.get("declared_recipient"):
+        parts.append(f"declared recipient: {quote_if_needed(recipient)}")
     parts += [f"unchanged entries in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
     return "; ".join(filter(None, parts)) or "-"
 

@@ -1,6 +1,6 @@
 """Stores reported step refusals, step failures, and blocked copies for `comity why`.
 
-These events have no signed records, so the node keeps the most recent ones in memory until it stops. If a step failed
+Their messages could quote data, so the node keeps only the most recent ones, in memory. If a step failed
 after reading restricted data, the stored message says what the policy withheld.
 """
 
@@ -15,6 +15,7 @@ from comity.node.client.step_schemas import InputRead, RefusalRequest, RefusalRe
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import is_copy_refusal
+from comity.node.intents.execution.stop_list import note_stopped_step
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.messages.reason_text import describe_cause_with_columns
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -38,6 +39,9 @@ def remember_refusal_in_coalitions(
     A refusal to copy an asset to a partner is stored only where an approval could help. Those are the coalitions that
     have both release rules and versions of the asset. If no coalition has both, the refusal is stored in all of them.
     """
+    if not request.inputs:
+        stage = "copy" if is_copy_refusal(request) else "check"
+        note_stopped_step(core, stage, request.run, request.assets, request.codes)
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]
     responses = [remember_refusal(coalition, request, since) for coalition in releasing or core.coalitions]

@@ -1,0 +1,93 @@
+"""Reads what the node knows about steps that were blocked or failed: signed reports, and its local list.
+
+The list is for display only. It has cause codes but no messages, which could quote data. Each day has its own quota, so
+a step that fails in a loop can't displace earlier days.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from comity.node.client.step_schemas import RefusalRequest
+from comity.node.core.core import CoalitionCore
+from comity.node.store.rows import DAY_S
+from comity.node.store.state_rows import StoppedStepRow
+from comity.protocol.bodies.execution import Observation, Permit
+from comity.protocol.bodies.stops import Stop, StopStatus, read_stop
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
+
+RETAINED_DAYS: Final = 367
+"""The number of days in the list, which covers the web UI's longest period."""
+SEARCHED_ENTRIES_MAX: Final = 2_000
+"""The number of entries that `comity why` reads, which takes about a hundredth of a second."""
+
+Stage: TypeAlias = Literal["check", "vote", "step", "copy", "unlisted"]
+"""Where a step was stopped: by a check outside the vote, by a vote that permitted only its other outputs, after the
+vote, or when its output was to be copied to a partner. `unlisted` stands for the stops that exceed a day's quota."""
+
+
+class StopKind(msgspec.Struct, frozen=True):
+    """What repeated stops of one step have in common. `assets` lists the first of its `asset_count` stopped outputs."""
+
+    stage: Stage
+    status: StopStatus
+    codes: tuple[str, ...] = ()
+    assets: tuple[str, ...] = ()
+    asset_count: int = 0
+    realm: str = ""
+
+
+class StoppedStep(msgspec.Struct, frozen=True):
+    """One day's stops of one kind, with the time and intent of the latest, and the latest runs, newest first."""
+
+    kind: StopKind
+    at: int
+    count: int = 1
+    runs: tuple[str, ...] = ()
+    intent: str = ""
+
+
+def iter_stopped_steps(core: CoalitionCore, day: int) -> Iterator[StoppedStep]:
+    """Yield the entries that one coalition's store has for a day, which is counted from the Unix epoch."""
+    for row in core.store.find_all(StoppedStepRow, day % RETAINED_DAYS):
+        with suppress(msgspec.DecodeError):
+            entry = msgspec.json.decode(row.entry, type=StoppedStep)
+            if entry.at // DAY_S == day:
+                yield entry
+
+
+def compute_stops_subject(day: int) -> bytes:
+    """Compute the key under which the store indexes the signed stops of the permits that were issued on a day."""
+    return sha256(f"comity stops {day}".encode())
+
+
+def list_permit_stops(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> list[Stop]:
+    stored = core.store.find_by_subject(permit.id, "observation", member=permit.member)
+    stops = (
+        read_stop(permit, record) for record in core.record_set.get_all([r.id for r in stored], Observation)
+    )
+    return [stop for stop in stops if stop is not None]
+
+
+def iter_blocks_before_restart(core: CoalitionCore, since: int) -> Iterator[tuple[int, RefusalRequest]]:
+    """Yield the blocked steps whose messages the node lost when it last stopped, with their times, newest first."""
+    last_day = core.clock.started // DAY_S
+    days = range(last_day, max(since // DAY_S - 1, last_day - RETAINED_DAYS), -1)
+    entries = (
+        entry
+        for day in days
+        for entry in sorted(iter_stopped_steps(core.coalitions.first, day), key=lambda entry: -entry.at)
+    )
+    for entry in islice(entries, SEARCHED_ENTRIES_MAX):
+        kind = entry.kind
+        if kind.status == "blocked" and kind.stage in ("check", "step") and entry.at < core.clock.started:
+            message = (
+                f"Comity blocked this step ({', '.join(kind.codes)}). The run's log has the full message."
+            )
+            yield entry.at, RefusalRequest(entry.runs[0], "", list(kind.assets), message, list(kind.codes))
