@@ -71,6 +71,7 @@ nav:
       - Code reviews: code-review.md
       - AI agents: agents.md
   - Audit:
+      - Privacy questions: privacy-officer.md
       - Audit log and lineage: audit.md
       - Log witnesses: witnesses.md
       - Export formats: formats.md

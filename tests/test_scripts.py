@@ -59,6 +59,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "inspect",
         "lineage",
         "log",
+        "overview",
         "pool",
         "sealed",
         "share",

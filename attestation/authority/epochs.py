@@ -304,6 +304,12 @@ def select_quorum_commits(
     return ()
 
 
+def list_epoch_signers(record: SignedRecord, epochs: Iterable[Epoch]) -> tuple[str, ...]:
+    """Return the members that signed an epoch's record. `epochs` are that epoch and its predecessor."""
+    members = (member for epoch in epochs for member in epoch.members)
+    return tuple(sorted({member.id for member in members if not list_non_signers(record, (member,))}))
+
+
 def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
     """Return an epoch record without redundant signatures, which don't affect who counts as having signed it.
 

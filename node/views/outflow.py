@@ -14,23 +14,21 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from comity.attestation.policy.releases import is_class_within
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
-from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import RecordRow, build_record_row
-from comity.node.views.uses import iter_record_batches, may_have_read_inputs
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
+from comity.node.store.rows import RecordRow
+from comity.node.views.uses import iter_record_batches, list_copy_approvers, may_have_read_inputs
+from comity.node.views.version_disclosures import Disclosure, DisclosureReader, find_record_row
+from comity.protocol.bodies.execution import Intent, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.pooling.records import (
     OFFER_EXTRACT_MEDIA_TYPE,
-    is_pooled_query_pattern,
     is_site_response_asset,
 )
 from comity.protocol.serialization.name_escaping import AssetName
 
-BATCH_SIZE: Final = 200
+BATCH_SIZE: Final = 25
 """The number of records to read before yielding to other work. They take about a hundredth of a second."""
 
 
@@ -46,20 +44,35 @@ class EgressPath(NamedTuple):
     to: str
 
 
+class Egress(NamedTuple):
+    """A route, together with what was sent by it and who allowed that, if a version was sent."""
+
+    path: EgressPath
+    disclosure: Disclosure = Disclosure()
+    copy_approved_by: tuple[str, ...] = ()
+
+
+class LatestEgress(NamedTuple):
+    """When data last left by a route, and the ID of the version or intent that explains it."""
+
+    at: int
+    record: bytes
+
+
 class EgressTracker:
     """An incrementally updated index of how and when data left the organization, in one coalition."""
 
     def __init__(self) -> None:
         self._last_rows = {"intent": 0, "observation": 0, "actuation": 0}
         """The row number of the last record that was read, by record kind."""
-        self._candidates = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
+        self._candidates = defaultdict[Egress, list[tuple[int, int, str]]](list)
         """For each egress path, the records that may show that it was used. Each entry has the record's time, its row
         number, and the output whose work must have started.
         """
 
     def find_egress_since(
         self, core: CoalitionCore, since: int
-    ) -> Generator[None, None, dict[EgressPath, int]]:
+    ) -> Generator[None, None, dict[Egress, LatestEgress]]:
         """Return when data last left the organization by each route, such as an export or a copy to a partner.
 
         Only routes that were used at or after the time `since` are included. This is a generator that yields between
@@ -67,81 +80,74 @@ class EgressTracker:
         """
         # A step can start days after it was requested.
         requested_since = since - VOTE_REQUEST_AGE_S_MAX
+        reader, disclosures = DisclosureReader(), dict[bytes, Disclosure]()
         for kind, after in self._last_rows.items():
-            row_numbers, assets = (
-                core.store.list_row_numbers(kind, requested_since, after),
-                dict[bytes, str](),
-            )
+            row_numbers = core.store.list_row_numbers(kind, requested_since, after)
             for first in range(0, len(row_numbers), BATCH_SIZE):
                 for row in core.store.get_by_row_numbers(row_numbers[first : first + BATCH_SIZE]):
-                    yield from self._collect_candidates(core, row, assets)
+                    for egress, output in (yield from _find_candidates(core, row, reader, disclosures)):
+                        if egress.path.asset:
+                            self._candidates[egress].append((row.at, row.row_number, output))
                     self._last_rows[kind] = row.row_number
                 yield
-        last, examined = dict[EgressPath, int](), 0
-        for path, candidates in self._candidates.items():
+        last, examined = dict[Egress, LatestEgress](), 0
+        for egress, candidates in list(self._candidates.items()):
             candidates[:] = sorted(candidate for candidate in candidates if candidate[0] >= requested_since)
+            if not candidates:
+                del self._candidates[egress]
             for _, row_number, output in reversed(candidates):
                 if (examined := examined + 1) % BATCH_SIZE == 0:
                     yield
-                at = max(
-                    (
-                        _find_egress_time(core, row, output)
-                        for row in core.store.get_by_row_numbers([row_number])
-                    ),
-                    default=0,
-                )
-                if at >= since:
-                    last[path] = at
+                found = next(iter(core.store.get_by_row_numbers([row_number])), None)
+                if found is not None and (at := _find_egress_time(core, found, output)) >= since:
+                    header = found.read_header() if found.kind == "observation" else None
+                    subjects = core.store.find_existing_ids(header.subject) if header else ()
+                    last[egress] = LatestEgress(at, min(subjects, default=found.id))
                     break
         return last
 
-    def _collect_candidates(
-        self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
-    ) -> Iterator[None]:
-        """Index a record that may show that data left the organization, such as a copy sent to a partner.
 
-        The record is indexed under each route (`EgressPath`) that it may be evidence for. `assets` is a cache that maps
-        the IDs of the organization's own versions to their asset names.
-        """
-        is_own, paths = row.member == core.identity.member, set[tuple[EgressPath, str]]()
-        if row.kind == "observation":
-            body, header = row.read_body(Observation), row.read_header()
-            if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
-                if is_fetch_permission_only(body):
-                    return
-                to = str(body.parameters.get(MEMBER, ""))
-                paths = {
-                    (_build_copy_egress_path(_find_own_asset(core, version), to), "")
-                    for version in header.subject
-                }
-        elif row.kind == "actuation":
-            paths = {(EgressPath(_get_exported_asset(row), "export", ""), "")} if is_own else paths
-        elif (intent := row.read_body(Intent)) is not None and is_own:
-            paths = set(_iter_own_egress_paths(intent))
-        elif intent is not None:
-            for version in intent.collect_input_ids():
-                if version not in assets:
-                    assets[version] = _find_own_asset(core, version)
-                    if len(assets) % BATCH_SIZE == 0:
-                        yield
-                if not is_site_response_asset(assets[version]):
-                    paths.add((EgressPath(assets[version], "use", row.member), ""))
-        for path, output in paths:
-            if path.asset:
-                self._candidates[path].append((row.at, row.row_number, output))
+def _find_candidates(
+    core: CoalitionCore, row: RecordRow, reader: DisclosureReader, disclosures: dict[bytes, Disclosure]
+) -> Generator[None, None, set[tuple[Egress, str]]]:
+    """Return the routes that a record may be evidence for, each with the output whose work must have started, if any.
+
+    `disclosures` is a cache of the versions that partners' intents read.
+    """
+    is_own = row.member == core.identity.member
+    if row.kind == "observation":
+        return {(egress, "") for egress in _iter_copies(core, row, reader)} if is_own else set()
+    if row.kind == "actuation":
+        if not is_own or not reader.is_first_export_record(core, row):
+            return set()
+        export = reader.read(core, row)
+        return {(Egress(EgressPath(export.asset, "export", ""), export), "")}
+    if (intent := row.read_body(Intent)) is None:
+        return set()
+    if is_own:
+        return {(Egress(path), output) for path, output in _iter_own_egress_paths(intent)}
+    uses = set[tuple[Egress, str]]()
+    for version in intent.collect_input_ids():
+        if version not in disclosures:
+            disclosures[version] = reader.read(core, find_record_row(core, version))
+            if len(disclosures) % BATCH_SIZE == 0:
+                yield
+        if not is_site_response_asset(asset := disclosures[version].asset):
+            uses.add((Egress(EgressPath(asset, "use", row.member), disclosures[version]), ""))
+    return uses
 
 
-def _get_exported_asset(row: RecordRow) -> str:
-    """Return the asset of a committed, non-preview version of an export, or an empty string for any other record."""
+def _iter_copies(core: CoalitionCore, row: RecordRow, reader: DisclosureReader) -> Iterator[Egress]:
+    body = row.read_body(Observation)
+    if body is None or body.claim != RELEASED_TO or is_fetch_permission_only(body):
+        return
     header = row.read_header()
-    if header is None or header.governance is None or header.outcome != "promoted":
-        return ""
-    if header.realm.startswith("preview/"):
-        return ""
-    if not any(is_class_within(name, OUTGOING) for name in header.governance.data_classes):
-        return ""
-    version = row.read_body(MaterializationRecord)
-    return "" if version is None or is_pooled_query_pattern(version.asset) else version.asset
+    for version in header.subject if header and header.outcome == "observed" else ():
+        disclosure = reader.read(core, find_record_row(core, version))
+        path = _build_copy_egress_path(disclosure.asset, str(body.parameters.get(MEMBER, "")))
+        if path.how == "answer":
+            disclosure = Disclosure(path.asset, authorizations=disclosure.authorizations)
+        yield Egress(path, disclosure, tuple(list_copy_approvers(core, version, body)))
 
 
 def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
@@ -171,19 +177,6 @@ def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
             yield EgressPath(source, "agent", intent.requester), group.asset
         if group.external_effect:
             yield EgressPath(group.asset, "effect", ""), group.asset
-
-
-def _find_own_asset(core: CoalitionCore, version: bytes) -> str:
-    """Return the asset of a version that this organization wrote, or an empty string for any other version."""
-    own = (record for record in core.store.get([version]) if record.header.member == core.identity.member)
-    return next(
-        (
-            body.asset
-            for record in own
-            if (body := build_record_row(record, 0).read_body(MaterializationRecord))
-        ),
-        "",
-    )
 
 
 def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:

@@ -183,7 +183,7 @@ def _iter_partner_copies(
     return iter(first.values())
 
 
-def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
+def list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """Return the names of the people who approved sending a version to a partner.
 
     `copy` is the record of that delivery. Only the approvals that it cites are considered.
@@ -384,7 +384,7 @@ class _UsesCollector:
             "partition": partition,
             "generation": generation,
             "actuation": version.hex(),
-            "approved_by": _list_copy_approvers(self._core, version, copy) if copy is not None else [],
+            "approved_by": list_copy_approvers(self._core, version, copy) if copy is not None else [],
             "fetched": fetched,
         }
 

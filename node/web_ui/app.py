@@ -29,7 +29,6 @@ from comity.node.api.context import (
     build_json_response,
     fetch_lineage,
     parse_record_id,
-    run_generator_incrementally,
 )
 from comity.node.api.http_server import open_port, serve
 from comity.node.api.operations import OperationGroup
@@ -48,15 +47,15 @@ from comity.node.pooling.site import Site
 from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
 from comity.node.views import node_state as views
-from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
 from comity.node.web_ui import views as page_views
 from comity.node.web_ui.access import LOGIN_PATH, WebUiAccessMiddleware, WebUiOrigin
 from comity.node.web_ui.ancestors import build_lineage_view
+from comity.node.web_ui.asset_uses import build_uses_view
 from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
 from comity.node.web_ui.login_flow import OidcLoginFlow
-from comity.node.web_ui.overview import OverviewBuilder
+from comity.node.web_ui.overview import PERIODS, OverviewBuilder
 from comity.node.web_ui.pooled_queries import build_pooled_query_routes
 from comity.node.web_ui.reports import ReportGenerator
 from comity.node.web_ui.results import build_result_routes
@@ -182,6 +181,7 @@ class WebUi:
             task_status.started(bound)
             try:
                 async with trio.open_nursery() as nursery:
+                    self._overview.nursery = nursery
                     self._logins = (
                         OidcLoginFlow(self.provider, self.sessions, nursery) if self.provider else None
                     )
@@ -195,12 +195,12 @@ class WebUi:
         router = OperationGroup(prefix="/api")
 
         @router.get("/overview")
-        async def get_overview() -> Response:
+        async def get_overview(days: Days = PERIODS[0]) -> Response:
             coalitions = [
                 (coalition.service, coalition.get_peer_connections())
                 for coalition in self.coalitions.values()
             ]
-            return build_json_response(await self._overview.get_overview(coalitions))
+            return build_json_response(await self._overview.get_overview(coalitions, days))
 
         return router
 
@@ -351,18 +351,8 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
 
     @router.get("/uses")
     async def get_asset_uses(name: Name, days: Days = 0) -> Response:
-        await require_in_coalition(name)
         period = Period(core.clock.now() - days * DAY_S if days else 0)
-        direct_uses = await run_generator_incrementally(
-            service, asset_uses.collect_asset_uses(core, name, period)
-        )
-        derived = await run_generator_incrementally(
-            service, asset_uses.collect_derived_assets(core, name, period)
-        )
-        unknown = list(dict.fromkeys([*direct_uses["unknown"], *derived["unknown"]]))
-        return build_json_response(
-            {**direct_uses, "made": derived["made"], "unknown": unknown, "member": core.identity.member}
-        )
+        return build_json_response(await build_uses_view(service, name, period))
 
     @router.get("/intents/{intent}")
     async def get_intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:

@@ -1,4 +1,4 @@
-"""Counts each day's decisions for the web UI's chart, as allowed, partly allowed, or refused.
+"""Counts each day's decisions for the web UI's chart, as allowed, partly allowed, stopped, or refused.
 
 The store counts permits by day, but doesn't know whether they are restricted. Each permit is therefore read once after
 the node starts. These functions run on the node's worker thread.
@@ -6,11 +6,13 @@ the node starts. These functions run on the node's worker thread.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.stopped_steps import compute_stops_subject
 from comity.node.store.rows import DAY_S
 from comity.node.views.intents_and_decisions import get_decision_outcome
 from comity.protocol.bodies.execution import Intent, Permit
@@ -43,12 +45,26 @@ class DailyDecisionCounter:
 
     def __init__(self) -> None:
         self._days: dict[int, _DayCounts] = {}
+        self._stopped = defaultdict[int, dict[bytes, bool]](dict)
+        """For each day, the permits under which a step was blocked or failed, and whether each is restricted."""
+        self._last_stop_rows = Counter[int]()
+
+    def _read_new_stops(self, core: CoalitionCore, day: int) -> Iterator[None]:
+        subject = compute_stops_subject(day)
+        while rows := core.store.list_rows_by_subject(subject, self._last_stop_rows[day], READ_BATCH_SIZE):
+            headers = filter(None, (row.read_header() for row in rows))
+            for permit in core.store.get({header.subject[0] for header in headers}):
+                self._stopped[day][permit.id] = _is_restricted(core, permit)
+            self._last_stop_rows[day] = rows[-1].row_number
+            yield
 
     def read_new_permits(self, core: CoalitionCore) -> Iterator[None]:
         """Read and count the permits that haven't been read yet, yielding after each batch so other work can run."""
         permits = {
             day: count for (day, kind), count in _count_decisions_by_day(core).items() if kind == "permit"
         }
+        for day in permits:
+            yield from self._read_new_stops(core, day)
         remaining = PERMITS_PER_REQUEST
         for day in sorted(permits, reverse=True):
             previous = self._days.get(day, _DayCounts())
@@ -86,7 +102,10 @@ class DailyDecisionCounter:
             {
                 "at": day * DAY_S,
                 "permits": counts.get((day, "permit"), 0),
-                "parts": self._days.get(day, _DayCounts()).restricted,
+                "parts": max(
+                    0, self._days.get(day, _DayCounts()).restricted - sum(self._stopped[day].values())
+                ),
+                "stopped": len(self._stopped[day]),
                 "refusals": counts.get((day, "refusal"), 0),
             }
             for day in days

@@ -25,6 +25,7 @@ from comity.node.derived_state.code_reviews import can_provide_needed_review
 from comity.node.derived_state.declined_approvals import get_required_approval_classes
 from comity.node.derived_state.held_run_signers import find_signable_held_run
 from comity.node.derived_state.intent_status import find_latest_decision, summarize_intent_inputs
+from comity.node.derived_state.stopped_steps import list_permit_stops
 from comity.node.messages.catalog import load_catalog
 from comity.node.messages.commands import COMMANDS_NEEDING_COALITION
 from comity.node.messages.escaping import quote_for_shell
@@ -33,7 +34,7 @@ from comity.node.views.invalidated_versions import describe_invalidated_version,
 from comity.node.views.paging import list_recent_records
 from comity.node.views.request_facts import build_request_facts
 from comity.node.views.why import build_why_response
-from comity.protocol.bodies.execution import Intent, MaterializationRecord
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.serialization.verified import has_body_type, is_decision
@@ -171,12 +172,22 @@ def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
     return {"wrong": rows, "wrong_more": max(0, len(newest) - INVALID_VERSIONS_MAX)}
 
 
+def _list_stop_statuses(core: CoalitionCore, decision: str) -> list[str]:
+    permits = core.record_set.get_all([bytes.fromhex(decision)], Permit)
+    return sorted(
+        {stop.status for permit in permits for stop in list_permit_stops(core, permit)} - {"discarded"}
+    )
+
+
 def build_decided_view(core: CoalitionCore) -> Json:
     """Return the most recent decisions, and whether there are older ones."""
     # Each member gets a fair share of the rows, so fetching one extra row wouldn't simply add the oldest.
     older = len(list_recent_records(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
     return {
-        "rows": intents_and_decisions.list_recent_decisions(core, DECIDED_MAX),
+        "rows": [
+            {**row, "stopped": _list_stop_statuses(core, row["decision"])}
+            for row in intents_and_decisions.list_recent_decisions(core, DECIDED_MAX)
+        ],
         "older": older,
     } | _get_member_and_time(core)
 

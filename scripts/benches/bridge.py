@@ -35,6 +35,7 @@ from benches.figures import build_metric, describe_machine, format_metrics
 from comity.node.client import NodeClient, NodeError
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.credentials import CredentialOptions, sign_credential
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.limits import START_MARGIN_S
 from in_process_nodes import (
     create_member,
@@ -56,13 +57,15 @@ POLL_INTERVAL_S: Final = 0.1
 class Coalition:
     """A coalition of node directories and node processes. It stops only its own processes, by process ID."""
 
-    def __init__(self, place: Path, members: int = MEMBERS) -> None:
+    def __init__(self, place: Path, members: int = MEMBERS, policy: Policy | None = None) -> None:
         self._place = place
         self.homes = [
             create_member(place, name, listen=f"127.0.0.1:{port}")
             for name, port in zip(generate_member_names(members), find_free_ports(members), strict=True)
         ]
-        file = draft_test_coalition(self.homes, build_policy_body(build_cedar_rules()), build_taxonomy_body())
+        file = draft_test_coalition(
+            self.homes, policy or build_policy_body(build_cedar_rules()), build_taxonomy_body()
+        )
         for home in self.homes:
             file = sign_coalition_file(file, home)
         for home in self.homes:

@@ -54,9 +54,9 @@ def read_process_memory_mb(pid: int) -> float:
     return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
-def run_small_step(client: NodeClient, asset: str, run: str) -> None:
+def run_small_step(client: NodeClient, asset: str, run: str, columns: tuple[str, ...] = ()) -> None:
     """Get a permit for one small step, and record the materialization of its output."""
-    outputs = [OutputSpec(asset, media_type="text/csv")]
+    outputs = [OutputSpec(asset, columns=list(columns) or None, media_type="text/csv")]
     request = StepRequest(
         *("dagster", run, "step", "bench", DIGEST, outputs),
         purpose="survival_study",
@@ -68,7 +68,9 @@ def run_small_step(client: NodeClient, asset: str, run: str) -> None:
         raise SystemExit(f"not permitted: {response.causes}")
     lifecycle = StepLifecycle(RetryingClient(client, DECISION_TIMEOUT_S), request, response)
     lifecycle.start(response.outputs, has_read=False)
-    lifecycle.record_existing_data({AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
+    lifecycle.record_existing_data(
+        {AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, columns)}
+    )
 
 
 def measure_startup_and_decisions(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:

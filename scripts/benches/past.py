@@ -54,7 +54,12 @@ def get_store_path(home: NodeDirectory) -> Path:
 
 
 def add_past_decisions(
-    homes: Sequence[NodeDirectory], first: int, last: int, span_s: int = SPAN_S, every_s: int = 1
+    homes: Sequence[NodeDirectory],
+    first: int,
+    last: int,
+    span_s: int = SPAN_S,
+    every_s: int = 1,
+    assets: tuple[str, int] = ("past", ASSETS),
 ) -> None:
     """Add generated decisions to the store of `homes[0]`, whose node must be stopped and have one real decision.
 
@@ -63,10 +68,11 @@ def add_past_decisions(
         last: The number at which to stop, exclusive.
         span_s: The seconds between decision 0 and the real decision.
         every_s: The seconds between consecutive generated decisions.
+        assets: The folder of the generated assets, and their number, which `SIGNING_PROCESSES` must divide.
     """
     store = Store(get_store_path(homes[0]))
     try:
-        copier = _DecisionCopier(store, homes, span_s, every_s)
+        copier = _DecisionCopier(store, homes, span_s, every_s, assets)
     finally:
         store.close()
     # The checkpoints that the node has already signed would show that the backdated records were added late.
@@ -85,7 +91,7 @@ def add_past_decisions(
                     _store_decision(store, pipes[(number - first) % SIGNING_PROCESSES].get())
                     for number in range(begin, min(begin + BATCH_SIZE, last))
                 ]
-                for head in heads[-ASSETS:]:
+                for head in heads[-assets[1] :]:
                     store.advance_head(head)
     finally:
         store.close()
@@ -94,7 +100,10 @@ def add_past_decisions(
 class _DecisionCopier:
     """A generator of signed copies of the latest decision in a node's store."""
 
-    def __init__(self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int) -> None:
+    def __init__(
+        self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int, assets: tuple[str, int]
+    ) -> None:
+        self._folder, self._assets = assets
         self._span_s, self._every_s = span_s, every_s
         self._model = _load_latest_decision(store)
         self._signers = {
@@ -114,10 +123,13 @@ class _DecisionCopier:
         self._earlier_s = self._span_s - number * self._every_s
         body: Any = decode_body(model.intent)
         (group,) = body.classes
-        asset, generation = f"{model.intent.header.member}/past/{number % ASSETS}", number // ASSETS + 1
+        asset, generation = (
+            f"{model.intent.header.member}/{self._folder}/{number % self._assets}",
+            number // self._assets + 1,
+        )
         previous = self._newest.get(asset)
         item = msgspec.structs.replace(group.items[0], generation=generation, previous=previous)
-        run = RunReference("bench", f"past-{number}", "step", "job")
+        run = RunReference("bench", f"{self._folder}-{number}", "step", "job")
         groups = (msgspec.structs.replace(group, asset=asset, items=(item,)),)
         intent = self._sign_modified_copy(model.intent, (), classes=groups, run=run)
         subject = (intent.id,)

@@ -76,7 +76,7 @@ async function load({ view, rest }) {
     late = mine.said;
     return show();
   };
-  if (view === "overview") return overview(key);
+  if (view === "overview") return overview(key, rest, () => { if (mine === state) show(); });
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
   if (view === "report") return report(state, again);

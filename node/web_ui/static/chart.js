@@ -6,43 +6,43 @@ const WIDTH = 8;
 const GAP = 2;
 const HEIGHT = 96; // of the longest bar upwards and the longest bar downwards together
 
-/** `days` are `{ at, permits, parts, refusals }`, the newest last, and `at` is the beginning of a day in UTC. The days
- * before `since` do not tell yet which permits allow a part. */
+/** `days` are `{ at, permits, parts, stopped, refusals }`, the newest last, and `at` is the beginning of a day in UTC.
+ * `permits` includes both `parts` and `stopped`. Before `since`, `parts` has not been counted yet. */
 export function chart(days, since) {
-  const rows = days.map((each) => ({ ...each, full: each.permits - each.parts }));
+  const rows = days.map((each) => ({ ...each, permits: each.permits - each.stopped, full: each.permits - each.parts - each.stopped, below: each.refusals + each.stopped }));
   const sum = (name) => rows.reduce((all, each) => all + each[name], 0);
   const most = (name) => Math.max(...rows.map((each) => each[name]));
-  if (!sum("permits") && !sum("refusals")) return null;
-  const told = (of) => `${of("full").toLocaleString()} allowed, ${of("parts").toLocaleString()} partly allowed, ${of("refusals").toLocaleString()} refused`;
-  const scale = HEIGHT / (most("permits") + most("refusals"));
+  if (!sum("permits") && !sum("below")) return null;
+  const told = (of) => `${of("full").toLocaleString()} allowed, ${of("parts").toLocaleString()} partly allowed, ${of("refusals").toLocaleString()} refused${of("stopped") ? `, ${of("stopped").toLocaleString()} blocked or failed after the vote` : ""}`;
+  const scale = HEIGHT / (most("permits") + most("below"));
   // A single decision is seen beside thousands.
   const length = (count) => (count ? Math.max(2, count * scale) : 0);
   const line = Math.max(...rows.map((each) => length(each.full) + length(each.parts)));
   const width = rows.length * (WIDTH + GAP) - GAP;
-  const height = line + 1 + length(most("refusals"));
+  const height = line + 1 + length(most("below"));
   const said = `Requests in the last ${rows.length} days: ${told(sum)}.`;
   const bars = rows.map((each, i) => {
-    const bar = (name, y) => shape("rect", { class: name, x: i * (WIDTH + GAP), y, width: WIDTH, height: length(each[name]) });
+    const bar = (name, y) => shape("rect", { class: name === "below" ? "refusals" : name, x: i * (WIDTH + GAP), y, width: WIDTH, height: length(each[name]) });
     const top = line - length(each.full);
-    return shape("g", {}, shape("title", {}, `${day(each.at)}: ${told((name) => each[name])}`), bar("full", top), bar("parts", top - length(each.parts)), bar("refusals", line + 1));
+    return shape("g", {}, shape("title", {}, `${day(each.at)}: ${told((name) => each[name])}`), bar("full", top), bar("parts", top - length(each.parts)), bar("below", line + 1));
   });
   const drawing = shape("svg", { viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none", role: "img", "aria-label": said }, shape("rect", { class: "line", y: line, width, height: 1 }), bars);
-  const busy = rows.filter((each) => each.permits || each.refusals).reverse();
+  const busy = rows.filter((each) => each.permits || each.below).reverse();
   return el(
     "section",
     { class: "card", id: "chart" },
     el("p", {}, said),
     since ? el("p", { class: "quiet" }, `Before ${day(since)}, "allowed" includes "partly allowed", because your node has not finished counting those days.`) : null,
     drawing,
-    el("p", { class: "ends" }, el("span", {}, day(rows[0].at)), el("span", {}, "Above the line: allowed, with partly allowed on top. Below: refused."), el("span", {}, day(rows.at(-1).at))),
+    el("p", { class: "ends" }, el("span", {}, day(rows[0].at)), el("span", {}, "Above the line: allowed, with partly allowed on top. Below: refused, blocked, or failed."), el("span", {}, day(rows.at(-1).at))),
     folded(
       "days",
       "Daily totals",
       el(
         "table",
         {},
-        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "Partly allowed", "Refused"].map((each) => el("th", { scope: "col" }, each)))),
-        el("tbody", {}, busy.map((each) => el("tr", {}, el("th", { scope: "row" }, day(each.at)), ["full", "parts", "refusals"].map((name) => el("td", {}, String(each[name])))))),
+        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "Partly allowed", "Refused", "Blocked or failed"].map((each) => el("th", { scope: "col" }, each)))),
+        el("tbody", {}, busy.map((each) => el("tr", {}, el("th", { scope: "row" }, day(each.at)), ["full", "parts", "refusals", "stopped"].map((name) => el("td", {}, String(each[name])))))),
       ),
     ),
   );

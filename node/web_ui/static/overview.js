@@ -1,122 +1,53 @@
-// The first page: whether the node is healthy, what waits, what has left, what was refused, and the organization's exports and data sets.
+// The first page: the node's health, what is waiting, and the answers to a privacy officer's questions.
 
 import { command } from "./commands.js";
-import { codeName, el, facts, folded, grouped, list, table, time } from "./dom.js";
-import { counted, made, row, subject, withPeriod } from "./sentence.js";
+import { codeName, el, facts, grouped, list, time } from "./dom.js";
+import { egressSection } from "./overview_egress.js";
+import { exportsSection } from "./overview_exports.js";
+import { stopsSection } from "./overview_stops.js";
+import { NAMED_MAX, assetLink, columnLink, labeledColumns, rows, section, storedData } from "./overview_tables.js";
+import { counted, row, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
-import { inspected, warningBadge, warningList, withCode } from "./stored.js";
-import { usesOf } from "./uses.js";
+import { withCode } from "./stored.js";
+import { PERIODS } from "./uses.js";
 import { waitingFor } from "./waiting.js";
-import { badge, because } from "./words.js";
+import { badge } from "./words.js";
 
-const OPEN_MAX = 8; // rows of a table before the folded ones
-const NAMED_MAX = 8;
-const HOW = {
-  export: () => ["Not recorded", "Written as an export"],
-  copy: (to) => [to === "*" ? "All partners" : to, "Received a copy"],
-  answer: (to) => [to, "Received responses to pooled queries"],
-  use: (to) => [to, "Requested a step that may have read the asset"],
-  agent: (to) => [subject(to, "agent"), "Was granted query access"],
-  effect: () => ["Not recorded", "The step declares an external side effect, such as sending a message"],
-};
+const POLL_MS = 2_000;
+let poll;
 
-const STATES = { undecided: "needs review", kept_personal: "exported (PII)", kept: "exported", replaced: "replaced", withheld: "withheld" };
-const KINDS = {
-  listed: "Only allowlisted columns are exported.",
-  any: "All columns are exported except those detected as PII.",
-  open: "Open export: every column is exported unless a rule applies to it.",
-  unlisted: "Nothing is exported until you add a column allowlist.",
-  unplaced: "This asset appears to be an export, but no policy entry says whether it is one.",
-};
-
-const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
-
-export async function overview(key) {
-  const [said, waits] = await Promise.all([get("/api/overview"), waitingFor(key)]);
-  const name = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
-  const link = (asset) => el("a", { href: usesOf(asset) }, name(asset));
-  const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request unknown to your node"), ` from ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
+/** Render the overview for the last `days` days. `again` reloads it while a large node is still updating its data. */
+export async function overview(key, days, again) {
+  const [data, waits] = await Promise.all([get("/api/overview", days ? { days } : {}), waitingFor(key)]);
+  clearTimeout(poll);
+  if (data.is_refreshing) poll = setTimeout(again, POLL_MS);
+  const periods = PERIODS.filter(([count]) => count).map(([count, label]) => [count === data.days ? el("strong", {}, label) : el("a", { href: `#/overview/${count}`, id: `days-${count}` }, label), " "]);
   return {
     title: "Overview",
     count: waits.count,
-    data: { said, waits: { ...waits.said, now: 0 } },
+    data: { data, waits: { ...waits.said, now: 0 } },
     content: [
-      el("h1", { id: "title", tabindex: "-1" }, `Overview of ${said.member}`),
-      el("section", { class: "card", id: "state" }, facts(["Your node", health(said)], ["Waiting", waiting(waits, said.coalitions)])),
-      section(
-        "left",
-        `Data shared or exported in the last ${said.days} days`,
-        rows("left", "Shared or exported data", ["Asset", "Recipient", "How", "Most recent"], said.left.map((each) => [each.how === "answer" ? name(each.asset) : link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data being shared or exported."),
-        el("p", { class: "quiet" }, "This list does not include direct access to your data stores, steps that are ungoverned or in audit mode, or uses by partners whose records never reach your node."),
-      ),
-      said.exports.length
-        ? section(
-            "exports",
-            "Your exports",
-            rows("exports", "Exports", ["Asset", "Rule", "Columns", "Stored data"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry), storedData(entry, `export-${entry.coalition}`)]), said.exports_count),
-            el("p", { class: "quiet" }, "This table shows the columns that each step last returned and how they will be treated in its next run. Stored data may have different columns, especially in partitions that have no record. To check, run ", el("code", {}, "comity inspect ASSET"), "."),
-          )
-        : null,
-      section(
-        "refused",
-        `Refused in the last ${said.days} days`,
-        el("p", {}, said.refused_count ? `Your node has recorded ${counted(said.refused_count, "request")} refused by vote.${said.refused_count > said.refused.length ? ` Showing ${said.refused.length} of the most recent.` : ""}` : "Your node has no record of any requests refused by vote."),
-        list(said.refused.map(refused)),
-        el("p", { class: "quiet" }, "Steps that were stopped before or after the vote are not counted here. To find them, look up the asset on the Why tab."),
-      ),
-      section(
-        "assets",
-        "Your assets",
-        el("p", {}, said.assets_count ? [`Your node has records for ${counted(said.assets_count, "asset")}`, said.classes.length ? [". By class: ", row(said.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no records for your organization's assets yet."),
-        rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns", "Stored data"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each), storedData(each, "asset")]), said.assets_count),
-        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the latest version of an asset, or its last partition if it is partitioned. “Possible PII” marks unclassified columns whose names suggest personal data. This check can miss some PII.") : null,
-      ),
+      el("h1", { id: "title", tabindex: "-1" }, `Overview of ${data.member}`),
+      el("section", { class: "card", id: "state" }, facts(["Your node", health(data)], ["Waiting", waiting(waits, data.coalitions)])),
+      el("p", { class: "actions" }, "Show ", periods),
+      data.as_of ? el("p", { class: "quiet", id: "as-of" }, "These tables are from ", time(data.as_of), ". ", data.is_refreshing && badge("marked", "updating")) : null,
+      egressSection(data),
+      exportsSection(data),
+      stopsSection(data),
+      assetsSection(data),
     ],
   };
 }
 
-/** A table of the first rows, the other rows folded, and the number of those that the node has left out. */
-function rows(key, label, heads, all, count) {
-  const rest = all.slice(OPEN_MAX);
-  return all.length > 0 && [
-    table(`${key}-first`, label, heads, all.slice(0, OPEN_MAX), { stacks: true }),
-    rest.length ? folded(key, `${rest.length} more`, table(`${key}-rest`, `${label}, continued`, heads, rest, { stacks: true })) : null,
-    count > all.length ? el("p", {}, `Additional rows not shown: ${(count - all.length).toLocaleString()}.`) : null,
-  ];
-}
-
-function columns({ classed, guessed, columns: count }) {
-  const byClass = grouped(Object.keys(classed), (name) => classed[name].join(", "));
-  const lines = [...byClass, ...(guessed.length ? [["possible PII", guessed]] : [])];
-  if (!lines.length) return el("span", { class: "quiet" }, count ? "no classified columns" : "unknown (the record lists no columns)");
-  return lines.map(([kind, names]) => el("div", {}, row(names.map(codeName), NAMED_MAX), " ", badge("marked", kind)));
-}
-
-function storedData({ asset, warnings, inspection }, key) {
-  return [
-    warnings.filter(({ code }) => code !== "inspection_failed").map(({ code }) => el("div", {}, warningBadge(code))),
-    inspection ? el("div", {}, inspected(inspection.worst, inspection.partitions)) : warnings.length ? null : el("div", { class: "quiet" }, "not inspected"),
-    warnings.length ? folded(`stored-${key}-${asset}`, "Details", warningList(warnings)) : null,
-  ];
-}
-
-function exportRule({ kind, is_unseen: isUnseen, own_writes: writes, review }) {
-  return [
-    el("div", {}, isUnseen && kind === "unlisted" ? "The step does not return a table, so it runs only if every input is a closed (allowlisted) export." : KINDS[kind]),
-    writes.length ? el("div", {}, badge("marked", "direct writes"), " The step's code appears to write or upload data directly: ", row(writes.map(codeName), NAMED_MAX), ".") : null,
-    review ? el("div", {}, "To review this export, run: ", command(review)) : null,
-  ];
-}
-
-/** Each state with its columns. The names beyond the first are folded, so that none is hidden. */
-function exportColumns({ asset, coalition, columns: byState, warnings }) {
-  const lines = Object.keys(STATES).filter((state) => byState[state]).map((state) => {
-    const [first, rest] = [byState[state].slice(0, NAMED_MAX), byState[state].slice(NAMED_MAX)];
-    const isUnconfirmed = warnings.length > 0 && ["withheld", "replaced"].includes(state);
-    const label = isUnconfirmed ? badge("marked", `to be ${STATES[state]}, but may be stored`) : ["undecided", "kept_personal"].includes(state) ? badge("marked", STATES[state]) : el("b", {}, STATES[state]);
-    return el("div", {}, label, " ", row(first.map(codeName)), rest.length ? folded(`export-${coalition}-${asset}-${state}`, `${rest.length} more`, row(rest.map(codeName))) : null);
-  });
-  return lines.length ? lines : el("span", { class: "quiet" }, "unknown");
+function assetsSection(data) {
+  const cells = (entry) => [assetLink(data, entry.asset), entry.classes.join(", ") || "none", labeledColumns(`asset-${entry.asset}`, entry, columnLink(entry.asset, entry.partition)), storedData(entry, "asset")];
+  return section(
+    "assets",
+    "Your assets",
+    el("p", {}, data.assets_count ? [`Your node has records for ${counted(data.assets_count, "asset")}`, data.classes.length ? [". By class: ", row(data.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no records for your organization's assets yet."),
+    rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns", "Stored data"], data.assets.map(cells), data.assets_count),
+    data.assets_count ? el("p", { class: "quiet" }, "Each row describes the latest version of an asset, or its last partition if it is partitioned. “Possible PII” marks unclassified columns whose names suggest personal data. This check can miss some PII. To see where any column comes from, enter ", el("code", {}, "ASSET.COLUMN"), " on the Why tab.") : null,
+  );
 }
 
 function health({ coalitions, audit_mode: patterns, stored_data_problems: storedDataProblems }) {

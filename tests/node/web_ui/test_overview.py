@@ -95,6 +95,7 @@ def test_overview_data_matches_records(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     north.record_materialization(obtain_permit(world, north.intent(groups=(second,), run="run-2")))
     monkeypatch.setattr(overview, "LISTED_MAX", 1)
+    monkeypatch.setattr(overview, "EXPORT_ROWS_MAX", 1)
     said = shown(first, core, world, NORTH)
     assert [each["classed"] for each in said["assets"]] == [{"inst": ["quasi_identifier"]}]
     assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 3)

@@ -67,12 +67,12 @@ class Visit:
         self.follow(page, "nav [href='#/overview']", "Overview")
         assert f"{SOUTH}\nReceived a copy" in page.inner_text("#left")
         assert "1 step." in page.inner_text("#state")
-        page.locator("#left a").focus()
+        page.locator("#left td:first-child a").focus()
 
     def go_on(self, page: Page) -> None:
         page.locator("#refused a").wait_for()
         assert page.locator("#left a:focus").count() == 1, "an update has taken the focus"
-        self.follow(page, "#left a", "Uses")
+        self.follow(page, "#left td:first-child a", "Uses")
         self.follow(page, "nav [href='#/decided']", "Decisions")
         self.follow(page, "main h2 a", "Why")
         page.evaluate("location.hash = '#/lineage/released'")

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import requests
-
-from comity.node.client.coalition_choice import COALITION_HEADER
 from command_line import run_comity
 from data_flow.deployment import OWN
 from data_flow.record_oracle import list_filled_columns
 from data_flow.table_operations import ALL_MARKERS, TableOperations
 from data_flow.tables import STORED_TABLES
+from web_ui_session import WebUiSession
 
 
 class ClaimOperations(TableOperations):
@@ -80,21 +78,3 @@ def _has_warning(response, *other_codes):
     """Check whether a response warns that the stored data may differ from its record."""
     codes = {warning["code"] for warning in response.get("warnings", ())}
     return bool(codes & {"gap", "inspection_failed", *other_codes})
-
-
-class WebUiSession(requests.Session):
-    """A session in the web UI, which logs in with a one-time link and then calls the API as the browser does."""
-
-    def __init__(self, link):
-        super().__init__()
-        address, _, code = link.partition("#code=")
-        self.origin, self.trust_env = address.rstrip("/"), False
-        response = self.post(f"{self.origin}/api/login", json={"code": code}, headers={"Origin": self.origin})
-        self.headers["X-Comity-Page-Key"] = response.json()["key"]
-
-    def get(self, route, **parameters):
-        response = super().get(f"{self.origin}/api/{route}", params=parameters)
-        if response.status_code == 409 and (error := response.json())["code"] == "coalition_other":
-            response = super().get(response.url, headers={COALITION_HEADER: error["hint"]})
-        response.raise_for_status()
-        return response.json()

@@ -1,0 +1,231 @@
+"""Describes what a version that left the organization contained, and which policies and people allowed it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from comity.attestation.evaluation.claims import match_permitted_partition
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import (
+    get_column_labels,
+    get_listed_column_classes,
+    pack_column_classes,
+)
+from comity.attestation.policy.releases import is_class_within
+from comity.node.client.export_schemas import OUTGOING
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.approvers import get_signing_credential
+from comity.node.derived_state.export_entries import is_export_entry
+from comity.node.store.rows import RecordRow, build_record_row, compute_slot_subject
+from comity.protocol.bodies.execution import (
+    Intent,
+    MaterializationRecord,
+    Observation,
+    Permit,
+    Vote,
+    VoteRequest,
+)
+from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns, fold_case
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, resolve_obligation_columns
+from comity.protocol.pooling.records import is_pooled_query_pattern
+from comity.protocol.serialization.name_escaping import unescape_column_name
+
+CACHED_DECISIONS_MAX: Final = 16
+"""The number of cached permits, and of compiled epochs. Versions are read in order, so neighbors share them."""
+
+
+class Contents(NamedTuple):
+    """A version's recorded columns, with (column, class) and (column, obligation code) pairs for some of them."""
+
+    columns: tuple[str, ...] = ()
+    classes: frozenset[tuple[str, str]] = frozenset()
+    replaced: frozenset[tuple[str, str]] = frozenset()
+    data_classes: frozenset[str] = frozenset()
+    declared_recipients: frozenset[str] = frozenset()
+    is_adopted: bool = False
+
+
+class Authorization(NamedTuple):
+    """The epoch and the approvers behind one coalition's permit. `epoch` is empty if the permit was pruned."""
+
+    core: CoalitionCore
+    epoch: bytes = b""
+    approved_by: tuple[str, ...] = ()
+
+
+class Disclosure(NamedTuple):
+    """What all of the node's coalitions have recorded about one of this organization's versions."""
+
+    asset: str = ""
+    contents: Contents = Contents()
+    authorizations: tuple[Authorization, ...] = ()
+
+
+class _Decision(NamedTuple):
+    intent: Intent
+    permit: Permit
+    approved_by: tuple[str, ...]
+
+
+def classify_columns(
+    governance: Governance, asset: str, columns: Sequence[str], recorded: Iterable[ClassifiedColumns] = ()
+) -> set[tuple[str, str]]:
+    """Return (unescaped column, class) pairs, according to both a record's column classes and a policy."""
+    entries = (*recorded, *pack_column_classes(governance, get_listed_column_classes(governance, asset)))
+    labels = get_column_labels(governance, entries, columns, asset)
+    return {
+        (unescape_column_name(name), label[0])
+        for name in labels
+        for label in labels[name]
+        if label[0] != PLAIN
+    }
+
+
+def group_by_column(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    grouped = defaultdict[str, list[str]](list)
+    for column, value in sorted(pairs):
+        grouped[column].append(value)
+    return dict(grouped)
+
+
+class DisclosureReader:
+    """Reads the disclosures of stored versions. Records aren't verified again, except for approvals."""
+
+    def __init__(self) -> None:
+        self._read_decision = lru_cache(CACHED_DECISIONS_MAX)(_read_decision)
+        self._compile_epoch = lru_cache(CACHED_DECISIONS_MAX)(_compile_epoch)
+
+    def is_first_export_record(self, core: CoalitionCore, row: RecordRow) -> bool:
+        """Check whether a record is an export's version, counting it in only one coalition if several have it."""
+        if not self._is_export(core, row):
+            return False
+        return (
+            next(other for other, found in _iter_counterparts(core, row) if self._is_export(other, found))
+            is core
+        )
+
+    def _is_export(self, core: CoalitionCore, row: RecordRow) -> bool:
+        header, version = row.read_header(), row.read_body(MaterializationRecord)
+        if header is None or version is None or header.governance is None or header.outcome != "promoted":
+            return False
+        if header.realm.startswith("preview/") or is_pooled_query_pattern(version.asset):
+            return False
+        if any(is_class_within(name, OUTGOING) for name in header.governance.data_classes):
+            return True
+        # An allowlist makes an export of an asset in any class.
+        decision = self._read_decision(core, version.permit)
+        governance = self._compile_epoch(core, decision.permit.epoch if decision else b"")
+        return governance is not None and any(
+            map(is_export_entry, governance.list_asset_rules(version.asset))
+        )
+
+    def read(self, core: CoalitionCore, row: RecordRow | None) -> Disclosure:
+        """Describe a version. The result is empty for any record but one of this organization's versions."""
+        first = row.read_body(MaterializationRecord) if row and row.member == core.identity.member else None
+        if row is None or first is None:
+            return Disclosure()
+        columns, names = first.content.columns, list(map(unescape_column_name, first.content.columns))
+        classes, replaced = set[tuple[str, str]](), set[tuple[str, str]]()
+        data_classes, recipients, authorizations, is_adopted = (
+            set[str](),
+            set[str](),
+            list[Authorization](),
+            False,
+        )
+        for other, found in _iter_counterparts(core, row):
+            header, version = found.read_header(), found.read_body(MaterializationRecord)
+            if header is None or version is None or header.governance is None:
+                continue
+            decision = self._read_decision(other, version.permit)
+            governance = self._compile_epoch(other, decision.permit.epoch if decision else b"")
+            data_classes.update(header.governance.data_classes)
+            if governance is not None:
+                classes |= classify_columns(
+                    governance, first.asset, columns, header.governance.column_classes
+                )
+            if decision is None:
+                authorizations.append(Authorization(other))
+                continue
+            authorizations.append(Authorization(other, decision.permit.epoch, decision.approved_by))
+            is_adopted |= decision.intent.run.is_adoption
+            replaced.update(_iter_replaced_columns(version, decision, names))
+            if governance is not None and governance.epoch.has_single_member:
+                recipients.update(
+                    rule.declared_recipient for rule in governance.list_asset_rules(first.asset)
+                )
+        contents = Contents(
+            columns,
+            frozenset(classes),
+            frozenset(replaced),
+            frozenset(data_classes),
+            frozenset(recipients - {""}),
+            is_adopted,
+        )
+        return Disclosure(first.asset, contents, tuple(authorizations))
+
+
+def find_record_row(core: CoalitionCore, record_id: bytes) -> RecordRow | None:
+    return next((build_record_row(record, 0) for record in core.store.get([record_id])), None)
+
+
+def _iter_counterparts(core: CoalitionCore, row: RecordRow) -> Iterator[tuple[CoalitionCore, RecordRow]]:
+    """Yield a version's record in each of the node's coalitions that has one, including the given record."""
+    for other in core.coalitions:
+        if other is core:
+            yield core, row
+        elif (version := row.read_body(MaterializationRecord)) is not None:
+            slot = (row.member, version.asset, version.partition, version.generation)
+            for found in other.store.list_rows_by_subject(compute_slot_subject(other.coalition, *slot)):
+                if (found.kind, found.member) == ("actuation", row.member):
+                    yield other, found
+
+
+def _iter_replaced_columns(
+    version: MaterializationRecord, decision: _Decision, names: Sequence[str]
+) -> Iterator[tuple[str, str]]:
+    # Before 0.7.0, adoption didn't check the stored rows against the permit.
+    if decision.intent.run.is_adoption:
+        return
+    permitted = match_permitted_partition(version, decision.intent, decision.permit)
+    for obligation in permitted.claim.obligations if permitted is not None else ():
+        if obligation.code in REPLACEMENTS:
+            targets = set(map(fold_case, resolve_obligation_columns(obligation.parameters, names)))
+            yield from ((name, obligation.code) for name in names if fold_case(name) in targets)
+
+
+def _compile_epoch(core: CoalitionCore, epoch_id: bytes) -> Governance | None:
+    """Return an epoch's policies, or the current policies if the epoch is unknown."""
+    epoch = core.record_set.epochs.get(epoch_id)
+    if epoch is None or epoch is core.record_set.epoch:
+        return core.record_set.get_governance()
+    return core.record_set.compile_governance(epoch)
+
+
+def _read_decision(core: CoalitionCore, permit_id: bytes) -> _Decision | None:
+    permit = row.read_body(Permit) if (row := find_record_row(core, permit_id)) else None
+    intent = row.read_body(Intent) if permit and (row := find_record_row(core, permit.intent)) else None
+    if permit is None or intent is None:
+        return None
+    return _Decision(intent, permit, tuple(sorted(set(_iter_approvers(core, permit)))))
+
+
+def _iter_approvers(core: CoalitionCore, permit: Permit) -> Iterator[str]:
+    """Yield the people whose approvals a permit relied on, unless its voters knew that they had been revoked."""
+    about = core.store.find_by_subject(permit.intent, kind="observation")
+    vote_request = core.record_set.get(permit.ask, VoteRequest) if about else None
+    if vote_request is None:
+        return
+    adverse = {
+        record_id for vote in core.record_set.get_all(permit.votes, Vote) for record_id in vote.body.adverse
+    }
+    revoked = {subject for record in core.store.get(adverse) for subject in record.header.subject}
+    relied = {record.id for record in about}.intersection(vote_request.body.relied)
+    for record in core.record_set.get_all(relied, Observation):
+        credential = get_signing_credential(core, record)
+        is_approval = (record.body.claim, record.header.outcome) == ("approval", "approved")
+        is_revoked = not revoked.isdisjoint({record.id, record.header.authority, record.header.key})
+        if is_approval and not is_revoked and credential is not None and "approve" in credential.actions:
+            yield credential.subject

@@ -1,0 +1,53 @@
+// The overview's answer to whether anything was refused, was blocked, or failed.
+
+import { codeName, el, folded, list, time } from "./dom.js";
+import { OPEN_MAX, assetName, foldedRow, rows, section } from "./overview_tables.js";
+import { counted, made } from "./sentence.js";
+import { withCode } from "./stored.js";
+import { badge, because } from "./words.js";
+
+const STAGES = {
+  check: "by a check outside the vote",
+  vote: "by a vote that allowed the step's other outputs",
+  step: "after the vote, according to the step's own report",
+  copy: "from being copied to a partner",
+  unlisted: "on days with too many different stops to list",
+};
+
+export function stopsSection(data) {
+  const { blocked = 0, failed = 0 } = data.stopped_totals;
+  const refusals = data.refused.map((entry) => [el("a", { href: `#/why/${entry.decision}` }, entry.slots.length ? made(entry.slots, entry.member) : "a request unknown to your node"), ` from ${entry.member}, `, time(entry.t), because({ ...entry, standing: "refused", needs: [] })]);
+  const rest = refusals.slice(OPEN_MAX);
+  return section(
+    "refused",
+    "Was anything blocked, or did anything fail?",
+    el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "blocked step")}, ${counted(failed, "failed step")}, and ${counted(data.refused_count, "request")} refused by vote.`),
+    rows("stopped", "Blocked and failed steps", ["Asset", "What happened", "Cause"], data.stopped.map((entry, index) => [outputs(data, entry, index), outcome(entry), causes(entry)]), data.stopped_count),
+    refusals.length ? el("h3", {}, "Refused by vote") : null,
+    list(refusals.slice(0, OPEN_MAX)),
+    rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
+    data.refused_count > refusals.length ? el("p", {}, `Showing ${refusals.length} of the most recent. The audit report lists all of them.`) : null,
+    el("p", { class: "quiet" }, "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. This list omits steps that were killed or couldn't reach your node, and stops from before it ran Comity 0.7.0."),
+  );
+}
+
+function outputs(data, { assets, asset_count: count, intent, realm }, index) {
+  const links = assets.map((asset) => el("a", { href: `#/why/${encodeURIComponent(intent || asset)}` }, assetName(data, asset)));
+  return [
+    links.length ? foldedRow(`stopped-${index}`, links) : "not listed",
+    count > assets.length && el("div", { class: "quiet" }, `${count - assets.length} more not shown`),
+    realm && realm !== "production" && el("div", { class: "quiet" }, "in ", codeName(realm)),
+  ];
+}
+
+function outcome({ status, stage, count, at, run }) {
+  return [
+    el("div", {}, badge(status === "blocked" ? "refuse" : "marked", status), " ", status === "failed" && stage === "check" ? "outside the vote" : STAGES[stage]),
+    el("div", { class: "quiet" }, count > 1 && `${count.toLocaleString()} times, most recently `, time(at), run && [", in run ", codeName(run)]),
+  ];
+}
+
+function causes({ causes: listed, stage }) {
+  if (!listed.length) return stage === "step" ? "The step ended before it recorded this output, for example because its code raised an error." : "not listed";
+  return listed.map(({ code, meaning }) => el("div", {}, codeName(code), " ", withCode(meaning)));
+}

@@ -1,0 +1,166 @@
+"""Tests what the node signs and lists when a step is blocked or fails, and who gets to see it."""
+
+import time
+from dataclasses import replace
+
+import pandas as pd
+import pytest
+
+import comity
+from comity.node.client import NodeError, OutputSpec, RefusalRequest
+from comity.node.client.step_schemas import FailureRequest
+from comity.node.derived_state.stopped_steps import RETAINED_DAYS
+from comity.node.intents.execution import stop_list
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.store.rows import DAY_S
+from comity.protocol.bodies.stops import STOP_CLAIM
+from comity.protocol.serialization.body_decoding import decode_body
+from older_stores import execute_sql
+from script_clinic import run_source_step
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+)
+from web_ui_actions import enable_web_ui
+from web_ui_session import WebUiSession
+
+pytestmark = pytest.mark.slow
+OWN_POLICY = build_policy_toml({"*/export": 'outgoing\nkeep = ["notes"]', "*/**": "internal"})
+NOTES = pd.DataFrame({"notes": ["Reply to ann@mail.example"]})
+
+
+@pytest.fixture
+def north(here):
+    member = here.member(NORTH)
+    enable_web_ui(NodeDirectory(member.home))
+    here.create_coalition("home", [member], OWN_POLICY, build_asset_rule("unwanted", REFUSED))
+    return member
+
+
+def list_signed(member, coalition="home"):
+    bodies = map(decode_body, member.list_records(coalition, "observation"))
+    reports = (body.parameters for body in bodies if body.claim == STOP_CLAIM)
+    return sorted((each["status"], each["outputs"], each.get("causes", "")) for each in reports)
+
+
+def get_page(member, route):
+    with WebUiSession(member.comity("page")["link"]) as session:
+        return session.get(route)
+
+
+def list_shown(member):
+    return sorted(
+        (
+            row["status"],
+            row["stage"],
+            [name.partition("/")[2] for name in row["assets"]],
+            row["codes"],
+            row["count"],
+        )
+        for row in get_page(member, "overview")["stopped"]
+    )
+
+
+def advance_clock(monkeypatch, seconds):
+    clock = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: clock() + seconds * 10**9)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+
+
+def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here, north, monkeypatch):
+    options = {"home": north.home, "store": here.place / "data"}
+    for _ in range(2):
+        with pytest.raises(comity.WriteRefused):
+            run_source_step("export", NOTES, **options)
+    with pytest.raises(KeyError), comity.step(outputs=["broken"], **options):
+        raise KeyError("ann@mail.example")
+    with pytest.raises(NodeError):
+        north.step("report", "unrecorded")
+    assert {*list_signed(north)} == {("blocked", "0", "personal_kept"), ("failed", "0", "")}
+    decided = get_page(north, "decided")
+    assert {status for row in decided["rows"] for status in row["stopped"]} == {"blocked", "failed"}
+    assert all((day["stopped"], day["parts"]) == (day["permits"], 0) for day in decided["days"])
+
+    advance_clock(monkeypatch, 120)
+    restore_node(here, north, back_up_node(north))
+    assert list_shown(north) == [
+        ("blocked", "check", ["report"], ["input_without_lineage"], 1),
+        ("blocked", "step", ["export"], ["personal_kept"], 2),
+        ("failed", "step", ["broken"], [], 1),
+    ]
+    assert [each["codes"] for each in north.comity("why", "export")["refused"]] == [["personal_kept"]]
+    assert "mail" not in str(execute_sql(NodeDirectory(north.home).store, "SELECT entry FROM stopped_steps"))
+
+
+def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs(here, north):
+    institute = here.member(INSTITUTE)
+    here.create_coalition("study", [north, institute], build_policy_toml({"*/released": "released"}))
+    private = north.step([OutputSpec(name) for name in ("a", "b", "c", "d", "unwanted")], run="run")
+    north.record_outputs(replace(private, outputs=private.outputs[:1]))
+    report = FailureRequest(
+        private.intent, "run", [], {"b": ["personal_kept", "ann_smith", "ann@mail.example"]}
+    )
+    for _ in range(2):
+        north.bridge.report_failure(report)
+    assert list_signed(north) == [("blocked", "1", "personal_kept"), ("failed", "2-3", "")]
+    assert list_signed(north, "study") == []
+
+    shared = north.step("released", run="run")
+    institute.bridge.report_failure(FailureRequest(shared.intent, "run", ["personal_kept"]))
+    north.bridge.report_failure(FailureRequest(shared.intent, "run", ["file_unusable"]))
+    assert list_signed(north, "study") == [("failed", "0", "file_unusable")]
+    assert ("failed", "0", "file_unusable") in list_signed(north)
+    assert list_signed(institute, "study") == []
+    assert list_shown(north) == [
+        ("blocked", "step", ["b"], ["personal_kept", "ann_smith"], 1),
+        ("blocked", "vote", ["unwanted"], ["not_wanted"], 1),
+        ("failed", "step", ["c", "d"], [], 1),
+        ("failed", "step", ["released"], ["file_unusable"], 1),
+    ]
+    # A report doesn't use up the permit.
+    assert north.record_outputs(shared)["released"].actuation
+
+
+def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
+    def refuse(run, asset):
+        north.bridge.report_refusal(RefusalRequest(run, "step", [asset], "message", ["not_a_table"]))
+
+    monkeypatch.setattr(stop_list, "KINDS_PER_DAY_MAX", 2)
+    advance_clock(monkeypatch, DAY_S - int(time.time()) % DAY_S)
+    for run, asset in enumerate("aaabcde"):
+        refuse(str(run), asset)
+    advance_clock(monkeypatch, DAY_S)
+    refuse("later", "f")
+    assert [(assets, count) for _, _, assets, _, count in list_shown(north)] == [
+        (["a"], 3),
+        (["b"], 1),
+        (["f"], 1),
+        ([], 3),
+    ]
+    advance_clock(monkeypatch, (RETAINED_DAYS - 1) * DAY_S)
+    refuse("next year", "g")
+    assert execute_sql(NodeDirectory(north.home).store, "SELECT count(*) FROM stopped_steps") == [(2,)]
+
+
+def test_recipient_can_be_declared_only_for_an_export_in_an_unshared_policy(here, north):
+    here.create_coalition(
+        "study", [north, here.member(INSTITUTE)], build_policy_toml({"*/released": "released"})
+    )
+
+    def publish(coalition, entry, status):
+        site = here.write_policy_files(coalition, build_policy_toml({"*/export": entry, "*/**": "internal"}))
+        options = ("--coalition", coalition, "--out", site / "next.toml")
+        return north.run_for_output("policy", "publish", site / "policy.toml", *options, status=status)
+
+    for coalition, data_class, name in (
+        ("study", "outgoing", "M"),
+        ("home", "internal", "M"),
+        ("home", "outgoing", "M\\n"),
+    ):
+        assert "declared_recipient" in publish(coalition, f'{data_class}\ndeclared_recipient = "{name}"', 2)
+    assert "Mailer" in publish("home", 'outgoing\nkeep = ["notes"]\ndeclared_recipient = "Mailer"', 0)

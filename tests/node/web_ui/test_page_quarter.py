@@ -1,0 +1,215 @@
+"""Builds a quarter's history, and answers a privacy officer's four questions from the web UI alone."""
+
+import os
+import time
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import comity
+from accessibility import PHONE_SCREENS, find_accessibility_violations
+from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.client.stored_data_schemas import InspectionResult
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.store.rows import DAY_S
+from shared_study import SharedStudy
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    run_study_harness,
+)
+from web_ui_actions import enable_web_ui
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+NUMBERS = range(1001, 1041)
+PATIENTS = pd.DataFrame(
+    {
+        "patient_id": [f"P{n}" for n in NUMBERS],
+        "email": [f"p{n}@mail.example" for n in NUMBERS],
+        "ward": "east",
+    }
+)
+VENDOR = "Mailer <b>Inc.</b>"
+RULES = build_asset_rule("newsletter", DEFERRED, APPROVED) + build_asset_rule("ad_audience", REFUSED)
+
+
+def build_own_policy(newsletter):
+    released = (
+        'outgoing\nkeep = ["ward"]\npseudonymize = ["patient_id"]\nwithhold = ["email"]\n'
+        'without_listed = { patient_id = { list = "withdrawals", within_days = 7 } }'
+    )
+    entries = {
+        "*/patients": 'health\ncolumn_classes = { personal = ["email", "patient_id"] }',
+        "*/newsletter": f'outgoing\nkeep = ["ward"]\n{newsletter}',
+        "*/released": released,
+        "*/feedback": 'outgoing\nkeep = ["notes"]',
+        "*/billing": 'outgoing\nkeep = ["ward"]\nwithhold = ["email", "patient_id"]',
+    }
+    return build_policy_toml({**entries, "*/**": "internal"})
+
+
+def run_quarter(study, go_back_days):
+    here, north = study.here, study.north
+
+    def derive(asset, transform=lambda rows: rows, source="patients", **options):
+        with comity.step(
+            inputs=[source], outputs=[asset], **study.build_step_options(north, **options)
+        ) as step:
+            step.write(asset, transform(step.read(source)))
+
+    def send_newsletter():
+        with pytest.raises(comity.StepDeferred) as deferred:
+            derive("newsletter", source="contacts", wait_max_s=0)
+        approve(deferred.value.intent)
+        derive("newsletter", source="contacts")
+
+    def withdraw(*people):
+        study.release(pd.DataFrame({"patient_id": people}), comity.Asset("withdrawals", subject="patient_id"))
+
+    first_policy = build_own_policy(f'keep_personal = ["contact"]\ndeclared_recipient = "{VENDOR}"')
+    here.create_coalition("home", [north], first_policy, RULES)
+    here.create_coalition(
+        "study", [north, study.institute], build_policy_toml({"*/released": "open", "*/pooled": "open"})
+    )
+    approve = create_approver(north, "home")
+    north.comity("share", "released", "--to", INSTITUTE)
+    study.release(PATIENTS, "patients")
+    derive("contacts", lambda rows: rows[["email", "ward"]].rename(columns={"email": "contact"}))
+    send_newsletter()
+    withdraw("P1001")
+    derive("released")
+    study.read()
+    derive("billing")
+
+    go_back_days(45)
+    withdraw("P1001", "P1002")
+    with pytest.raises(comity.WriteRefused):
+        study.release(pd.DataFrame({"notes": ["Reply to ann@mail.example"]}), "feedback")
+    with pytest.raises(comity.StepRefused):
+        derive("ad_audience")
+    north.comity("audit-mode", "start", "billing")
+    derive("billing")
+    north.comity("audit-mode", "end", "billing")
+
+    go_back_days(0)
+    second_policy = build_own_policy('mask = { contact = "hidden" }\ndeclared_recipient = "Survey Ltd"')
+    here.change_policy("home", [north], second_policy, RULES)
+    send_newsletter()
+    derive("released")
+    assert len(study.read()) == len(PATIENTS) - 2
+    with pytest.raises(KeyError):
+        derive("forecast", lambda rows: rows["missing"])
+    changed = InspectionResult("newsletter", "changed", "", north.comity("why", "newsletter")["actuation"])
+    StoredDataClient(north.bridge).report_inspections([changed])
+
+
+@pytest.fixture(scope="module")
+def north():
+    clock = time.time_ns
+
+    def go_back_days(days):
+        running = [member for member in members if member.stop]
+        for member in running:
+            member.stop()
+        patched.setattr(time, "time_ns", lambda: clock() - days * DAY_S * 10**9)
+        patched.setattr(time, "time", lambda: time.time_ns() / 10**9)
+        for member in running:
+            here.start(member)
+        for member in running:
+            here.wait_until_connected(member, "study")
+
+    with run_study_harness() as here:
+        with pytest.MonkeyPatch.context() as patched:
+            members = []
+            go_back_days(80)
+            members += [here.member(NORTH), here.member(INSTITUTE)]
+            enable_web_ui(NodeDirectory(members[0].home))
+            run_quarter(SharedStudy(here, *members), go_back_days)
+        yield members[0]
+
+
+def read_rows(page, section, asset):
+    """Return the visible text of the cells in an asset's rows."""
+    rows = page.locator(f"{section} tbody tr", has=page.locator("td:first-child", has_text=asset))
+    return [[" ".join(text.split()) for text in row.locator("td").all_inner_texts()] for row in rows.all()]
+
+
+def capture(page, name):
+    if folder := os.environ.get("COMITY_PICTURES"):
+        page.screenshot(path=Path(folder) / f"quarter-{name}.png", full_page=True)
+
+
+def check_what_left(page):
+    (_, recipient, data, allowed), (_, first_recipient, first_data, first_allowed) = read_rows(
+        page, "#left", "newsletter"
+    )
+    assert first_recipient.startswith(f"{VENDOR} declared")
+    assert recipient.startswith("Survey Ltd declared")
+    assert first_data.startswith("contact personal")
+    assert ("masked" in first_data, "masked" in data) == (False, True)
+    for text, version in ((first_allowed, 0), (allowed, 1)):
+        assert all(part in text for part in (f"version {version}", f"signed by {NORTH}", "operator/officer"))
+    ((_, _, data, allowed),) = (row for row in read_rows(page, "#left", "released") if "copy" in row[1])
+    assert ("pseudonymized" in data, "email" in data) == (True, False)
+    assert f"signed by {INSTITUTE} and {NORTH}" in allowed
+    assert read_rows(page, "#left", "feedback") == []
+    assert "billing" in page.inner_text("#left .warning")
+    page.locator("#left tr", has_text="Received a copy").locator("a").first.click()
+    assert f"{INSTITUTE} fetched 2 tables" in page.inner_text("[id^=fetches]")
+    capture(page, "uses")
+    page.go_back()
+
+
+def check_exports(page):
+    page.locator("#exports").wait_for()
+    ((billing,), (newsletter,), (released,)) = (
+        read_rows(page, "#exports", name) for name in ("billing", "newsletter", "released")
+    )
+    assert billing[1].startswith("ward recorded")
+    assert ("audit mode" in billing[3], "audit mode" in released[3]) == (True, False)
+    assert "changed outside Comity" in newsletter[3]
+
+
+def check_stops(page):
+    ((_, blocked, cause),), ((_, failed, _),) = (
+        read_rows(page, "#refused", name) for name in ("feedback", "forecast")
+    )
+    assert (blocked.split()[0], cause.split()[0], failed.split()[0]) == ("blocked", "personal_kept", "failed")
+    assert "ad_audience" in page.inner_text("#refused ul")
+    assert page.locator("#refused tbody tr").count() == 2
+
+
+def check_column_path(page):
+    page.locator("#exports tr", has_text="newsletter").get_by_role("link", name="contact").click()
+    page.locator("#column-2").wait_for(state="attached")
+    text = page.locator("main").text_content()
+    assert all(
+        part in text for part in ("patients", "email", "detected", "matched by name", "masked", "personal")
+    )
+    capture(page, "column")
+
+
+async def test_officer_answers_four_questions_within_two_clicks(north, screen):
+    def visit(page):
+        page.goto(north.comity("page")["link"])
+        page.locator("#left").wait_for()
+        assert VENDOR not in page.inner_text("main")
+        page.click("#days-92")
+        page.locator("#days-30").wait_for()
+        capture(page, "overview")
+        assert "@mail.example" not in page.content()
+        for check in (check_what_left, check_exports, check_stops, check_column_path):
+            check(page)
+        page.go_back()
+        page.locator("#left").wait_for()
+        assert find_accessibility_violations(page, PHONE_SCREENS) == []
+
+    await screen.run_in_first_tab(visit)
+    assert [error for error in screen.errors if "409" not in error] == []
