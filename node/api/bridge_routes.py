@@ -135,25 +135,25 @@ routes = create_role_routes("bridge")
 @routes.post("/steps", StepResponse)
 async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
-    note_stop = partial(
-        note_stopped_step, at.core, "check", body.run, [output.asset for output in body.outputs]
-    )
+    note_stop, assets = partial(note_stopped_step, at.core, "check", body.run), list[str]()
     try:
+        # A worker can't add entries about the assets outside its scope.
+        await at.authorize_request(body)
+        assets = [output.asset for output in body.outputs]
         response = await _decide_step(at, body)
     except RequestRefusedError as exc:
         # A client repeats its request after a server error.
         if exc.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            await at.service.call(note_stop, [exc.code])
+            await at.service.call(note_stop, assets, [exc.code])
         raise
     if response.outcome == "refuse" and not response.intent:
-        await at.service.call(note_stop, [cause.code for cause in response.causes])
+        await at.service.call(note_stop, assets, [cause.code for cause in response.causes])
     elif response.left_out:
         await at.service.call(note_refused_outputs, at.core, response)
     return build_json_response(response)
 
 
 async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
-    await at.authorize_request(body)
     if body.follows:
         await at.authorize_request(parse_hex_id(body.follows, "follows"))
 

@@ -117,7 +117,7 @@ class DisclosureReader:
             return True
         # An allowlist makes an export of an asset in any class.
         decision = self._read_decision(core, version.permit)
-        governance = self._compile_epoch(core, decision.permit.epoch if decision else b"")
+        governance = self._compile_epoch(core, decision.permit.epoch) if decision else None
         return governance is not None and any(
             map(is_export_entry, governance.list_asset_rules(version.asset))
         )
@@ -152,7 +152,7 @@ class DisclosureReader:
             authorizations.append(Authorization(other, decision.permit.epoch, decision.approved_by))
             is_adopted |= decision.intent.run.is_adoption
             replaced.update(_iter_replaced_columns(version, decision, names))
-            if governance is not None and governance.epoch.has_single_member:
+            if governance is not None:
                 recipients.update(
                     rule.declared_recipient for rule in governance.list_asset_rules(first.asset)
                 )

@@ -335,7 +335,7 @@ def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
     ).permitted
     to_apply, keys, applies_list = pending.result.prepare_permit(str(result), permitted)
     table = read_query_result(ParquetTable(getattr(file, "opened", None) or file.data))
-    with lifecycle.report_errors(), closing(StagedOutput(lifecycle, store, {slot: table})) as output:
+    with closing(StagedOutput(lifecycle, store, {slot: table})) as output:
         output.remaining_permit, output.kind = to_apply, PANDAS
         output.prepare_result()
         (version,) = output.versions

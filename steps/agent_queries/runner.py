@@ -273,11 +273,11 @@ class Runner:
             result = self._call_sandbox(sql=job.sql, views=views, keep=True)
             # Stop the sandbox, so that nothing can change the file while it is being read.
             self.sandbox.close()
-            return (
-                result
-                if result.code
-                else extracts.commit_result(pending, self._folder / "work" / "result.parquet")
-            )
+            if result.code:
+                pending.lifecycle.report_failure()
+                return result
+            with pending.lifecycle.report_errors():
+                return extracts.commit_result(pending, self._folder / "work" / "result.parquet")
         finally:
             self._clear_work_folder()
 

@@ -37,6 +37,7 @@ from comity.steps.lifecycle.column_copies import ColumnCopyDetector, reject_mixe
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,
     ReadRefused,
+    StepError,
     StepRefused,
     WriteRefused,
     list_cause_codes,
@@ -126,6 +127,7 @@ class StepLifecycle:
     _copy_detector: ColumnCopyDetector | None = field(default=None, repr=False)
     _intermediate_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
+    _rejected_second_decision: StepResponse | None = field(default=None, init=False)
     _shared_inputs: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
     _warned_unshared: set[str] = field(default_factory=set[str])
     _requested_keys: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
@@ -569,18 +571,22 @@ class StepLifecycle:
             self.request, self.response, unrecorded, self.recorded_outputs, copies
         )
         self.report_failure([SUPERSEDED])
-        response = request_second_permit(
-            self.client, request, self.response, unrecorded, self.wait_max_s, is_enforced=is_enforced
-        )
-        response, started = start_outputs(
-            self.client,
-            request,
-            response,
-            response.outputs,
-            has_read=True,
-            exchange_copy_assets=self.exchange_copy_assets,
-            sealing=(self.sealable_assets, self.keyring),
-        )
+        try:
+            response = request_second_permit(
+                self.client, request, self.response, unrecorded, self.wait_max_s, is_enforced=is_enforced
+            )
+            response, started = start_outputs(
+                self.client,
+                request,
+                response,
+                response.outputs,
+                has_read=True,
+                exchange_copy_assets=self.exchange_copy_assets,
+                sealing=(self.sealable_assets, self.keyring),
+            )
+        except StepError as error:
+            self._rejected_second_decision = error.answer
+            raise
         others = (output for output in self.response.outputs if get_output_slot(output) not in unrecorded)
         self.response = replace(response, outputs=[*others, *response.outputs])
         self._started_outputs |= started
@@ -698,12 +704,11 @@ class StepLifecycle:
         self, codes: Sequence[str] = (), by_asset: Mapping[str, list[str]] | None = None
     ) -> None:
         """Report that the step won't record its remaining outputs. Only a step that continues waits for the node."""
-        if self.response.permit:
+        response = self._rejected_second_decision or self.response
+        if response.permit:
             # Older releases of the node don't support this request.
             with contextlib.suppress(NodeError):
-                failure = FailureRequest(
-                    self.response.intent, self.request.run, list(codes), dict(by_asset or {})
-                )
+                failure = FailureRequest(response.intent, self.request.run, list(codes), dict(by_asset or {}))
                 (self.client if SUPERSEDED in codes else RetryingClient(self.client, 0.0)).report_failure(
                     failure
                 )

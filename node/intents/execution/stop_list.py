@@ -36,7 +36,7 @@ ASSET_CHARS_MAX: Final = 1_024
 _FAULT_CODES: Final = frozenset({
     "answer_invalid", "answer_missing", "busy", "data_unreadable", "device_failed", "file_missing", "file_unusable",
     "node_error", "node_fault", "node_not_running", "node_timeout", "node_unreachable", "runner_failed", "starting",
-    "transfer_broken", "writer_offline",
+    "config_wrong", "governance_missing", "store_set_back", "transfer_broken", "writer_offline",
 })  # fmt: skip
 """The causes that mean that a store, node, or partner failed, rather than that a check rejected the step."""
 
@@ -87,7 +87,7 @@ def _is_same_stop(listed: StopKind, new: StopKind) -> bool:
     """Check whether a run's new report only repeats a listed stop, as the message for `comity why` does."""
     if new.stage != "check" or set(listed.codes).isdisjoint(new.codes):
         return False
-    is_truncated = max(listed.asset_count, new.asset_count) > NAMES_MAX
+    is_truncated = listed.stage == "step" and max(listed.asset_count, new.asset_count) > NAMES_MAX
     return is_truncated or not set(listed.assets).isdisjoint(new.assets)
 
 

@@ -6,7 +6,7 @@ Spec: docs/spec/execution.md section 3.2.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
@@ -15,14 +15,14 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.stopped_steps import compute_stops_subject, list_permit_stops
-from comity.node.derived_state.versions import list_intent_execution_records
+from comity.node.derived_state.versions import list_intent_execution_records, list_writer_verifications
 from comity.node.intents.execution.stop_list import NAMES_MAX, classify_stop, note_stopped_step
 from comity.node.messages.catalog import load_catalog
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.execution import Intent, Observation, Permit, Start
 from comity.protocol.bodies.outcome import convert_ranges_to_indices
 from comity.protocol.bodies.stops import STOP_CLAIM, Stop, parse_stop
-from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 STOPS_PER_PERMIT_MAX: Final = 64
 """The number of observations after which a permit gets no more. A dbt step needs one for each distinct cause."""
@@ -32,7 +32,9 @@ def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) 
     """Sign and list a failed step's report. A repeated report, or one about recorded outputs, changes nothing."""
     by_asset = {resolve_asset_id(core, name): codes for name, codes in request.codes_by_asset.items()}
     listed: dict[tuple[str, ...], tuple[VerifiedRecord[Intent], set[str]]] = {}
-    for coalition, linked in list_linked_intents(core, intent_id):
+    linked_intents = list_linked_intents(core, intent_id)
+    for coalition, linked in linked_intents:
+        hides_votes = len(linked_intents) > 1 and not coalition.is_sole_member
         intent = coalition.record_set.get(linked, Intent)
         if intent is None or intent.member != core.identity.member:
             continue
@@ -44,7 +46,8 @@ def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) 
                 by_codes[codes].add(index)
                 listed.setdefault(codes, (intent, set()))[1].add(asset)
             for codes, outputs in by_codes.items():
-                _sign_stop(coalition, permit, codes, outputs)
+                causes = tuple(code for code in codes if _may_sign_code(code, hides_votes=hides_votes))
+                _sign_stop(coalition, permit, Stop(classify_stop(codes), causes, frozenset(outputs)))
     for codes, (intent, assets) in list(listed.items())[:STOPS_PER_PERMIT_MAX]:
         if classify_stop(codes) != "discarded":
             note_stopped_step(core, "step", request.run, assets, codes, intent)
@@ -63,7 +66,7 @@ def _iter_unfinished_outputs(
     for record in list_intent_execution_records(core, intent.id):
         if isinstance(record.body, Start) and record.body.run.run == run:
             started_under[record.body.asset] = record.body.permit
-        elif record.header.outcome == "promoted":
+        elif _is_finished(core, record):
             committed.add((record.body.asset, record.body.partition))
     for permit in permits:
         indexes: list[int] = []
@@ -79,15 +82,21 @@ def _iter_unfinished_outputs(
         yield permit, indexes
 
 
-def _sign_stop(
-    core: CoalitionCore, permit: VerifiedRecord[Permit], codes: Sequence[str], outputs: set[int]
-) -> None:
-    # Any other code could contain data, or reveal a rule of another coalition's policy.
-    builtin_codes = tuple(code for code in codes if code in load_catalog())
-    stop, signed = (
-        Stop(classify_stop(codes), builtin_codes, frozenset(outputs)),
-        list_permit_stops(core, permit),
-    )
+def _is_finished(core: CoalitionCore, record: AnyRecord) -> bool:
+    """Check whether a record commits a version, or discards a result that passed its checks, as a dry run does."""
+    if record.header.outcome != "staged":
+        return record.header.outcome == "promoted"
+    return any(check.header.outcome == "passed" for check in list_writer_verifications(core, record))
+
+
+def _may_sign_code(code: str, *, hides_votes: bool) -> bool:
+    """Check that a code is built in, so it can't contain data, and that it can't reveal another coalition's vote."""
+    families = {entry.family for entry in load_catalog().get(code, ())}
+    return bool(families & {"bridge", "node"} if hides_votes else families)
+
+
+def _sign_stop(core: CoalitionCore, permit: VerifiedRecord[Permit], stop: Stop) -> None:
+    signed = list_permit_stops(core, permit)
     if core.is_disk_reverted or len(signed) >= STOPS_PER_PERMIT_MAX:
         return
     bodies = (Observation(NO_SALT, STOP_CLAIM, parameters=parameters) for parameters in stop.to_parameters())

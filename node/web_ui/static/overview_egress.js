@@ -51,7 +51,7 @@ function allowedBy({ allowed: [latest, ...earlier], allowed_count: count }, key)
 function authorization({ policies, copy_approved_by: copyApprovers, record }) {
   const approvals = (label, people) => people.length > 0 && el("div", {}, label, row([...new Set(people)].map((person) => subject(person))));
   return [
-    policies.map((policy) => el("div", {}, policy ? describePolicy(policy) : "The decision has been pruned.")),
+    policies.map((policy) => el("div", {}, policy ? describePolicy(policy) : "The decision has been pruned, so its policy and masks are unknown.")),
     approvals("Approved by ", policies.flatMap((policy) => policy?.approved_by ?? [])),
     approvals("Copy approved by ", copyApprovers),
     el("a", { href: `#/why/${record}` }, "View the decision"),

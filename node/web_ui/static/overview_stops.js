@@ -21,13 +21,13 @@ export function stopsSection(data) {
   return section(
     "refused",
     "Was anything blocked, or did anything fail?",
-    el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "blocked step")}, ${counted(failed, "failed step")}, and ${counted(data.refused_count, "request")} refused by vote.`),
-    rows("stopped", "Blocked and failed steps", ["Asset", "What happened", "Cause"], data.stopped.map((entry, index) => [outputs(data, entry, index), outcome(entry), causes(entry)]), data.stopped_count),
+    el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "block")}, ${counted(failed, "failure")}, and ${counted(data.refused_count, "request")} refused by vote.`),
+    rows("stopped", "Blocked and failed steps", ["Asset", "What happened", "Why the step stopped"], data.stopped.map((entry, index) => [outputs(data, entry, index), outcome(entry), causes(entry)]), data.stopped_count),
     refusals.length ? el("h3", {}, "Refused by vote") : null,
     list(refusals.slice(0, OPEN_MAX)),
     rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
     data.refused_count > refusals.length ? el("p", {}, `Showing ${refusals.length} of the most recent. The audit report lists all of them.`) : null,
-    el("p", { class: "quiet" }, "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. This list omits steps that were killed or couldn't reach your node, and stops from before it ran Comity 0.7.0."),
+    el("p", { class: "quiet" }, "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed, couldn't reach your node, or gave up waiting for an approval, and stops from before Comity 0.7.0. The Agents tab lists agents' rejected queries."),
   );
 }
 

@@ -8,6 +8,7 @@ import pytest
 
 import comity
 from comity.node.client import NodeError, OutputSpec, RefusalRequest
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.step_schemas import FailureRequest
 from comity.node.derived_state.stopped_steps import RETAINED_DAYS
 from comity.node.intents.execution import stop_list
@@ -16,6 +17,7 @@ from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.stops import STOP_CLAIM
 from comity.protocol.serialization.body_decoding import decode_body
 from older_stores import execute_sql
+from organizations import CONTEXT, DIGEST
 from script_clinic import run_source_step
 from study_coalitions import (
     INSTITUTE,
@@ -122,8 +124,19 @@ def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs
         ("failed", "step", ["c", "d"], [], 1),
         ("failed", "step", ["released"], ["file_unusable"], 1),
     ]
+    north.bridge.report_failure(FailureRequest(shared.intent, "run", ["actuation_quarantined"]))
+    assert ("blocked", "0", "actuation_quarantined") in list_signed(north)
+    assert ("blocked", "0", "") in list_signed(north, "study")
     # A report doesn't use up the permit.
     assert north.record_outputs(shared)["released"].actuation
+
+
+def test_step_that_the_launch_gate_excludes_without_a_vote_is_listed_once(north):
+    first, later = ([LaunchStepSpec(name, [OutputSpec(name)])] for name in ("source", "unwanted"))
+    request = LaunchRequest("dagster", "run", "job", DIGEST, first, later, context=CONTEXT, wait_s=10)
+    for _ in range(2):
+        north.bridge.submit_launch(request)
+    assert list_shown(north) == [("blocked", "check", ["unwanted"], ["not_wanted"], 1)]
 
 
 def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
