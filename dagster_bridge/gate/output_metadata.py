@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import Metadata, serialize_reasons
+from comity.dagster_bridge.gate.failures import OUTCOME, Metadata, serialize_reasons
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
 from comity.dagster_bridge.gate.lost_writes import RECORD
+from comity.dagster_bridge.gate.output_summary import summarize_versions
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, iter_op_input_keys
 from comity.node.client import RefusalRequest
@@ -17,6 +18,9 @@ from comity.protocol.bodies.engine_media_types import get_enforcement_mode
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 
+SUMMARY: Final = "comity/summary"
+"""Materialization metadata, listed first. The outcome and the withheld and masked columns, for people to read. The
+wording may change."""
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
 """Materialization metadata. The columns that Comity dropped."""
 ROWS_WITHHELD: Final = "comity/rows_withheld"
@@ -45,6 +49,7 @@ def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVers
     """
     first = written[0]
     metadata: Metadata = {
+        **build_summary_metadata(written),
         **step.build_decision_metadata(first.permitted),
         CONTENT: dg.MetadataValue.text(BOUND),
         **(
@@ -66,6 +71,15 @@ def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVers
     if rows:
         metadata[ROWS_WITHHELD] = dg.MetadataValue.int(rows)
     return dict(metadata)
+
+
+def build_summary_metadata(written: Sequence[NewVersion]) -> Metadata:
+    return {SUMMARY: dg.MetadataValue.text(summarize_versions(written))}
+
+
+def move_summary_first(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the summary and outcome before the project's own entries. Dagster's UI lists entries in this order."""
+    return {key: metadata[key] for key in (SUMMARY, OUTCOME) if key in metadata} | dict(metadata)
 
 
 def build_record_id_metadata(written: Sequence[NewVersion]) -> Metadata:

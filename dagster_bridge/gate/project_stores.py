@@ -10,8 +10,9 @@ materialized again.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import NoneType
@@ -29,7 +30,12 @@ from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.managed_output import DbtModelOutput, ManagedOutput, list_asset_partitions
-from comity.dagster_bridge.gate.output_metadata import build_materialization_metadata, log_withheld_data
+from comity.dagster_bridge.gate.output_metadata import (
+    build_materialization_metadata,
+    build_summary_metadata,
+    log_withheld_data,
+    move_summary_first,
+)
 from comity.dagster_bridge.gate.output_stores import (
     VerifyingIOManager,
     get_output_manager,
@@ -364,6 +370,9 @@ class ProjectStores:
         else:
             self._record_stored_output(step, context, key, output)
 
+    def order_metadata(self, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
+        return move_summary_first(metadata)
+
     def _record_stored_output(
         self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
@@ -407,8 +416,12 @@ class ProjectStores:
         if unbound and not step.response.records_unbound:
             require_no_subject_column(step_context, key, step.response)
             metadata = {
-                permitted.partition: step.build_decision_metadata(permitted) | _NOT_BOUND
-                for permitted in stored_output.permitted
+                version.slot.partition: build_summary_metadata(
+                    [replace(version, restricted=stored_output.restricted)]
+                )
+                | step.build_decision_metadata(version.permitted)
+                | _NOT_BOUND
+                for version in stored_output.versions
             }
         else:
             stored_output.record()

@@ -43,6 +43,7 @@ from dagster._core.storage.upath_io_manager import UPathIOManager
 from dagster_shared.check import CheckError
 
 from comity.dagster_bridge.introspection.version_check import (
+    BUILD_ASSET_EVENTS,
     CAPTURE_STEP_EXCEPTION,
     CREATE_REPOSITORY,
     DBT_VERSION,
@@ -143,6 +144,10 @@ class StorageHooks(Protocol):
 
         Raise an error to prevent Dagster from logging it.
         """
+        ...
+
+    def order_metadata(self, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a materialization's merged metadata in the order in which Dagster's UI should list it."""
         ...
 
     def on_output_finished(self, context: StepExecutionContext) -> None:
@@ -522,6 +527,8 @@ def install_step_hooks(stores: StorageHooks) -> None:
             stores.on_output_stored(gate, output_context, output)
         yield from say(step_context=step_context, output_context=output_context, output=output, **others)
 
+    _install_metadata_order_hook(stores)
+
     @patch_function(dg.OpExecutionContext, LOG_EVENT)
     def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
         context = reporting.get_step_execution_context()
@@ -538,6 +545,21 @@ def install_step_hooks(stores: StorageHooks) -> None:
             wrapped = isinstance(exception, dg.RetryRequested)
             gate.on_step_failure(context, (exception.__cause__ if wrapped else None) or exception)
         fail(context, exception)
+
+
+def _install_metadata_order_hook(stores: StorageHooks) -> None:
+    """Patch the function in which Dagster merges an output's metadata, which would put Comity's entries last.
+
+    The order is only cosmetic, so a Dagster release without this function is still supported.
+    """
+
+    def iter_ordered_events(build: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        for event in build(*args, **kwargs):
+            ordered = stores.order_metadata(event.metadata)
+            yield event if list(ordered) == list(event.metadata) else event.with_metadata(ordered)
+
+    if hasattr(execute_step, BUILD_ASSET_EVENTS):
+        patch_function(execute_step, BUILD_ASSET_EVENTS)(iter_ordered_events)
 
 
 def install_mapping_hook() -> None:

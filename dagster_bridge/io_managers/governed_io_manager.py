@@ -28,6 +28,7 @@ from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import (
     build_materialization_metadata,
     build_record_id_metadata,
+    build_summary_metadata,
     log_withheld_data,
     report_partner_copies,
 )
@@ -365,8 +366,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             permitted_step, context, name, written
         )
         if len(written) > 1:
-            # Set the record IDs per partition, because each partition's event would otherwise list all records.
-            records = {version.slot.partition: build_record_id_metadata([version]) for version in written}
+            # Set these per partition, because each partition's event would otherwise describe all partitions.
+            records = {
+                version.slot.partition: build_summary_metadata([version])
+                | build_record_id_metadata([version])
+                for version in written
+            }
             add_partition_metadata(context.step_context, context.asset_key, records)
         context.add_output_metadata(metadata)  # pyright: ignore[reportUnknownMemberType]
 

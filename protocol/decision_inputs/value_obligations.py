@@ -26,6 +26,8 @@ from comity.protocol.serialization.name_escaping import escape_column_for_rule, 
 FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
 REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
 """The obligations that replace a column's values, from most to least strict."""
+REPLACEMENT_LABELS: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
+"""How messages describe a column to which each of those obligations was applied, in the same order."""
 WITHOUT_LISTED, ONLY_LISTED, WITHOUT_FLAGGED = "without_listed", "only_listed", "without_flagged"
 LIST_FILTERS: Final = (WITHOUT_LISTED, ONLY_LISTED)
 ROW_FILTERS: Final = (*LIST_FILTERS, WITHOUT_FLAGGED)

@@ -19,9 +19,7 @@ from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.engine_media_types import format_withheld_columns
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import (
-    COARSER,
-    FIXED,
-    PSEUDONYM,
+    REPLACEMENT_LABELS,
     ROW_FILTERS,
     resolve_obligation_columns,
 )
@@ -40,7 +38,6 @@ if TYPE_CHECKING:
 
 DROPPED: Final = "dropped"
 STRICTER_POLICY_NOTE: Final = "A stricter policy is now active, so rematerialize the asset."
-_REPLACEMENT_LABELS: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
 _ROW_FILTERS: Final = frozenset({*ROW_FILTERS, "min_count", "min_group_rows"})
 _CLASS_ORIGIN_SUFFIX: Final = re.compile(r" \([^()]*\)\Z")
 """Matches the suffix of a cause's message that lists classes and their origin. The summary line omits the suffix,
@@ -598,20 +595,20 @@ def _iter_permit_effects(
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
             yield PermitEffect("with a row filter", "", _list_obligation_reasons(request, causes, obligation))
-        if obligation["code"] not in _REPLACEMENT_LABELS:
+        if obligation["code"] not in REPLACEMENT_LABELS:
             continue
         names = resolve_obligation_columns(obligation["parameters"], stored or ([column] if column else []))
         if not names and (column_class := obligation["parameters"].get("class")):
             how = (
                 f"with no column in the class {column_class} to mask"
                 if stored
-                else f"with the columns in the class {column_class} {_REPLACEMENT_LABELS[obligation['code']]}"
+                else f"with the columns in the class {column_class} {REPLACEMENT_LABELS[obligation['code']]}"
             )
             yield PermitEffect(how, "", _list_obligation_reasons(request, causes, obligation))
         for name in names:
             reasons = _list_obligation_reasons(request, causes, obligation, name)
             if not stored_names or name.casefold() in stored_names:
-                yield PermitEffect(_REPLACEMENT_LABELS[obligation["code"]], name, reasons)
+                yield PermitEffect(REPLACEMENT_LABELS[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
                 yield PermitEffect(f"with no column named {quote_if_needed(name)} to mask", "", reasons)
 

@@ -89,6 +89,9 @@ def test_table_with_forbidden_column_is_refused_until_column_is_cleared(node, wa
     said = get_materialization_metadata(run(node, warehouse, mended))["listed/much"]
     assert said["comity/enforcement"] == "checked"
     assert "comity/columns_withheld" not in said
+    assert (
+        said["comity/summary"] == "Allowed with restrictions. Comity checked the table but did not write it."
+    )
     version = node.get_latest_version("listed/much")
     assert (version["columns"], version["rows"], version["bound"]) == (["id", "ward", "days"], 4, True)
 

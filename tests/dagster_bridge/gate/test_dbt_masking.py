@@ -127,6 +127,10 @@ async def test_dbt_models_are_masked_and_filtered_by_withdrawal_list(
             assert rows(connect, table) == build_expected_rows(key)
         assert made["released/growing"]["comity/columns_withheld"] == ["refused"]
         assert made["released/table"]["comity/rows_withheld"] == 4
+        for name in ("released/table", "released/growing"):
+            summary = next(iter(made[name].values()))
+            assert summary.startswith("Allowed with restrictions. Withheld columns: refused. ")
+            assert "Masked columns: notes. Pseudonymized columns: id." in summary
         lineage = json.dumps(
             await house.call_api(lambda client: client.get_lineage("released/table"), "reader")
         )

@@ -58,6 +58,7 @@ def test_permit_is_applied_to_query_in_database(node, warehouse):
     said = get_materialization_metadata(result)
     assert said["out/export"]["comity/columns_withheld"] == ["email"]
     assert said["own/groups"]["comity/rows_withheld"] == 1
+    assert "Pseudonymized columns: " in next(iter(said["own/pseudonyms"].values()))
     assert node.get_latest_version("out/export")["columns"] == ["id", "ward", "days"]
 
 

@@ -111,6 +111,10 @@ def test_withheld_rows_and_columns_are_never_written(node: FakeNode, places: Pla
     assert metadata["comity/content"] == "bound"
     assert metadata["comity/columns_withheld"] == ["inst"]
     assert metadata["comity/rows_withheld"] == 2
+    assert (
+        next(iter(metadata.values()))
+        == "Allowed with restrictions. Withheld columns: inst. Rows filtered out: 2."
+    )
     assert metadata["comity/record"] == "0" * 64
     assert metadata["comity/obligations"][0]["parameters"] == {"column": "inst", "rows": 2}
     # Which values were withheld stays with the node.
