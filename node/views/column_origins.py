@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from comity.attestation.evaluation.claims import (
@@ -21,7 +21,12 @@ from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
-from comity.protocol.decision_inputs.column_classes import PLAIN, compute_column_key, list_pre_join_names
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    compute_column_key,
+    fold_case,
+    list_pre_join_names,
+)
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -46,15 +51,9 @@ def find_column_origins(
     `column` must be spelled as it is in signed records.
     """
     group = output.group
-    labels = _get_direct_labels(governance, group, column)
-    if not group.columns or column in output.list_allowed_columns():
-        names = [column] if group.columns else [column, *list_pre_join_names(column)]
-        labels.update(
-            *get_column_labels(
-                governance, output.claim.state.column_classes, names, state_asset=group.asset
-            ).values()
-        )
-    elif column in group.columns and not _is_listed_by_all_policies(governance, group.asset, column):
+    labels = get_recorded_labels(governance, output, column)
+    is_dropped = column in group.columns and column not in output.list_allowed_columns()
+    if is_dropped and not _is_listed_by_all_policies(governance, group.asset, column):
         # An output's state omits the declared columns that were dropped.
         labels |= _collect_input_labels(
             core, governance, list_permitted_groups(intent, permit.claims), output, column
@@ -64,6 +63,26 @@ def find_column_origins(
         {"data_class": name, "asset": asset, "column": unescape_column_name(origins.get((name, asset), ""))}
         for name, asset in sorted(labels)
     ]
+
+
+def get_recorded_labels(governance: Governance, output: PermittedGroup, column: str) -> set[Label]:
+    """Return the classes that a permit and its policies show for a column, without reading the inputs' records."""
+    group = output.group
+    labels = _get_direct_labels(governance, group, column)
+    if not group.columns or column in output.list_allowed_columns():
+        names = [column] if group.columns else [column, *list_pre_join_names(column)]
+        labels.update(
+            *get_column_labels(
+                governance, output.claim.state.column_classes, names, state_asset=group.asset
+            ).values()
+        )
+    return labels
+
+
+def find_column_spelling(column: str, names: Collection[str]) -> str:
+    """Return the name that matches `column` exactly, or else case-insensitively, or an empty string if none does."""
+    folded = fold_case(column)
+    return column if column in names else next((name for name in names if fold_case(name) == folded), "")
 
 
 def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:

@@ -52,6 +52,7 @@ from comity.node.web_ui import views as page_views
 from comity.node.web_ui.access import LOGIN_PATH, WebUiAccessMiddleware, WebUiOrigin
 from comity.node.web_ui.ancestors import build_lineage_view
 from comity.node.web_ui.asset_uses import build_uses_view
+from comity.node.web_ui.column_path import build_column_view
 from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
 from comity.node.web_ui.login_flow import OidcLoginFlow
@@ -339,6 +340,8 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
 
     @router.get("/why")
     async def get_explanation(name: Name) -> Response:
+        if column_view := await build_column_view(service, name):
+            return build_json_response(column_view)
         await require_in_coalition(name)
         await service.fetch_missing_records(partial(page_views.find_missing_votes, core, name), FETCH_S)
         return build_json_response(await service.call(page_views.build_explanation_view, core, name))

@@ -9,7 +9,7 @@ const LABEL = { width: 152, top: 26, line: 19 }; // as `.step` in the style shee
 const BEND = 42; // between a box and the next label: arrows change rows only here
 const PAD = 14;
 const HEAD = 32;
-const PITCH = BOX.width + BEND + LABEL.width;
+const EDGE = { width: 128, line: 20 }; // the labeled end of an edge that has its own arrow
 
 /** The data sets to draw, by name. Each has a path to the first. */
 export function nearest(assets) {
@@ -22,29 +22,35 @@ export function nearest(assets) {
   return drawn;
 }
 
-/** The drawing. `box` gives the element of a data set, and `label` the lines on the arrow in which its inputs join. */
-export function lanes(drawn, box, label) {
+/**
+ * The drawing. `box` gives the element of a data set, and `label` the lines on the arrow in which its inputs join.
+ * With `edge`, each input has its own arrow instead, labeled `edge(from, to)`. `size` is the minimum size of a box.
+ */
+export function lanes(drawn, box, label, { size = BOX, edge = null } = {}) {
+  const pitch = size.width + BEND + (edge ? EDGE : LABEL).width;
   const steps = distances(drawn);
   const deepest = Math.max(...steps.values());
-  const cells = [...drawn.values()].map((dataSet) => ({ dataSet, lines: label(dataSet), x: PAD + (deepest - steps.get(dataSet.asset)) * PITCH }));
-  const indent = cells.some(({ x, lines }) => x === PAD && lines.length) ? LABEL.width : 0;
+  const cells = [...drawn.values()].map((dataSet) => ({ dataSet, ...size, pitch, lines: label(dataSet), x: PAD + (deepest - steps.get(dataSet.asset)) * pitch }));
+  const inputsOf = (to) => cells.filter((from) => to.dataSet.inputs.includes(from.dataSet.asset));
+  if (edge) for (const cell of cells) cell.height = Math.max(cell.height, (inputsOf(cell).length + 1) * EDGE.line);
+  const indent = cells.some((cell) => cell.x === PAD && (edge ? inputsOf(cell) : cell.lines).length) ? LABEL.width : 0;
   for (const cell of cells) cell.x += indent;
   const bands = stack(cells);
-  const [width, height] = [cells[0].x + BOX.width + PAD, bands.at(-1).bottom];
+  const [width, height] = [cells[0].x + size.width + PAD, bands.at(-1).bottom];
   const names = shape("g", {}, bands.map(({ member, top }) => shape("text", { class: "lane-name", x: PAD, y: top + 21 }, member)));
   const drawing = shape(
     "svg",
     { width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
     bands.map(({ top, bottom }) => shape("rect", { class: "lane", y: top, width, height: bottom - top, rx: 8 })),
-    cells.map((to) => cells.filter((from) => to.dataSet.inputs.includes(from.dataSet.asset)).map((from) => connection(from, to))),
+    cells.map((to) => (edge ? labeledEdges(inputsOf(to), to, edge) : inputsOf(to).map((from) => connection(from, to.x - LABEL.width, to.y + to.height / 2)))),
     cells.filter(({ lines }) => lines.length).map(arrow),
-    cells.map(({ dataSet, x, y }) => shape("foreignObject", { x, y, ...BOX }, box(dataSet))),
+    cells.map((cell) => shape("foreignObject", { x: cell.x, y: cell.y, width: cell.width, height: cell.height }, box(cell.dataSet))),
     names,
   );
   const scroll = () => names.setAttribute("transform", `translate(${region.scrollLeft})`);
-  const region = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Lineage diagram. The list below contains the same information.", on: { scroll } }, drawing);
+  const region = el("div", { class: "wide", id: "drawing", "data-view": location.hash, tabindex: "0", role: "region", "aria-label": "Lineage diagram. The list below contains the same information.", on: { scroll } }, drawing);
   // The data set itself is at the right end. A drawing that is shown again keeps its place.
-  if (!document.getElementById("drawing")) requestAnimationFrame(() => { region.scrollLeft = region.scrollWidth; });
+  if (document.getElementById("drawing")?.dataset.view !== location.hash) requestAnimationFrame(() => { region.scrollLeft = region.scrollWidth; });
   return region;
 }
 
@@ -76,7 +82,7 @@ function stack(cells) {
     const columns = grouped(own, ({ x }) => x);
     y = top + HEAD;
     for (const row of grouped(own, (cell) => columns.get(cell.x).indexOf(cell)).values()) {
-      const floor = y + Math.max(BOX.height, ...row.map(({ lines }) => labelHeight(lines)));
+      const floor = y + Math.max(...row.flatMap(({ height, lines }) => [height, labelHeight(lines)]));
       for (const cell of row) Object.assign(cell, { y, floor });
       y = floor + PAD;
     }
@@ -85,19 +91,29 @@ function stack(cells) {
 }
 
 /** The line from an input to an arrow. It passes other columns below the input's row, so that it touches no box. */
-function connection(from, to) {
-  const [x, y, endX, endY] = [from.x + BOX.width, from.y + BOX.height / 2, to.x - LABEL.width, to.y + BOX.height / 2];
+function connection(from, endX, endY) {
+  const [x, y] = [from.x + from.width, from.y + from.height / 2];
   const bend = (left, begin, end) => `C${left + BEND / 2} ${begin} ${left + BEND / 2} ${end} ${left + BEND} ${end}`;
-  const below = from.floor + 3 + (Math.floor(from.x / PITCH) % 3) * 4;
+  const below = from.floor + 3 + (Math.floor(from.x / from.pitch) % 3) * 4;
   const around = endX > x ? `${bend(x, y, below)}H${endX - BEND}${bend(endX - BEND, below, endY)}` : `h${PAD / 2}V${below}H${endX - PAD / 2}V${endY}H${endX}`;
   return shape("path", { class: "way", d: `M${x} ${y}${endX - x === BEND ? bend(x, y, endY) : around}` });
 }
 
-function arrow({ x, y, lines }) {
-  const [left, middle] = [x - LABEL.width, y + BOX.height / 2];
+const shaft = (left, x, y) => [shape("path", { class: "way", d: `M${left} ${y}H${x - 4}` }), shape("path", { class: "tip", d: `M${x} ${y}l-9 -5v10z` })];
+
+/** Draw one labeled arrow from each input, in the inputs' vertical order so that the arrows rarely cross. */
+function labeledEdges(inputs, to, edge) {
+  const left = to.x - EDGE.width;
+  return inputs.sort((a, b) => a.y - b.y || b.x - a.x).map((from, i) => {
+    const y = to.y + (to.height * (i + 1)) / (inputs.length + 1);
+    return [connection(from, left, y), shaft(left, to.x, y), shape("text", { class: "edge", x: to.x - 12, y: y - 5 }, edge(from.dataSet, to.dataSet))];
+  });
+}
+
+function arrow({ x, y, height, lines }) {
+  const left = x - LABEL.width;
   return [
-    shape("path", { class: "way", d: `M${left} ${middle}H${x - 4}` }),
-    shape("path", { class: "tip", d: `M${x} ${middle}l-9 -5v10z` }),
+    shaft(left, x, y + height / 2),
     shape("foreignObject", { x: left, y, width: LABEL.width - 6, height: labelHeight(lines) }, el("div", { class: "step" }, lines.map((line) => el("div", {}, line)))),
   ];
 }

@@ -48,17 +48,17 @@ export async function lineage(name) {
   };
 }
 
-const pathOf = (asset) => asset.slice(asset.indexOf("/") + 1);
+export const pathOf = (asset) => asset.slice(asset.indexOf("/") + 1);
 const share = (count, all) => (count < all ? ` ${count.toLocaleString()} of ${all.toLocaleString()}` : "");
 const outcome = (mode) => (mode === "unknown" ? badge("away", "outcome unknown") : badge(mode));
 const modesOf = ({ modes }) => ["restrict", "unknown", "execute"].filter((mode) => modes[mode]);
 
-function findings({ wrong, marked, versions }) {
+export function findings({ wrong, marked, versions }) {
   const some = (count) => (count < versions ? `${count.toLocaleString()} ` : "");
   return [wrong > 0 && [" ", badge("barred", `${some(wrong)}invalidated`)], marked > 0 && [" ", badge("marked", `${some(marked)}tainted`)]];
 }
 
-function versionsOf({ versions, generation, partition, partitions }) {
+export function versionsOf({ versions, generation, partition, partitions }) {
   if (versions === 1) return [`version ${generation}`, partition && [" of ", codeName(partition)]];
   if (versions === partitions) return counted(partitions, "partition");
   return [counted(versions, "version"), partitions > 1 && ` in ${counted(partitions, "partition")}`];

@@ -2,6 +2,7 @@
 
 import { approvalRow } from "./approve.js";
 import { chart } from "./chart.js";
+import { columnPath } from "./column_path.js";
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, id, list, time } from "./dom.js";
 import { made, sentence, withPeriod } from "./sentence.js";
@@ -40,7 +41,7 @@ export async function decided() {
   };
 }
 
-/** Everything behind a run, an asset or an id. `state` keeps what is being written between two looks. */
+/** Everything behind a run, an asset, a column, or an ID. `state` keeps what is being written between two looks. */
 export async function why(name, state, ask) {
   const asked = el(
     "form",
@@ -53,11 +54,12 @@ export async function why(name, state, ask) {
         },
       },
     },
-    el("label", { for: "why-name" }, "Asset name, run, or any ID"),
+    el("label", { for: "why-name" }, "Asset name, column (as asset.column), run, or any ID"),
     el("span", {}, el("input", { id: "why-name", name: "name", value: state.name ?? name, autocomplete: "off", spellcheck: "false", maxlength: 1024, on: { input: (event) => { state.name = event.target.value; } } }), el("button", { id: "why-go" }, "Explain")),
   );
   if (!name) return { title: "Why", data: null, content: [heading("Why"), asked] };
   const said = await get("/api/why", { name });
+  if (said.what === "column") return { title: "Why", data: said, content: [heading("Why"), asked, columnPath(said)] };
   return {
     title: "Why",
     data: said,
@@ -66,6 +68,7 @@ export async function why(name, state, ask) {
       asked,
       said.what === "run" ? el("p", { class: "lead" }, "Run ", codeName(said.name)) : null,
       said.what === "asset" ? el("p", { class: "lead" }, "Asset ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the latest version known to your node.` : ". Your node has no record of any version of this asset.") : null,
+      said.column ? el("p", {}, "Without a record, the column ", codeName(said.column), " can't be traced.") : null,
       el(
         "p",
         { class: "actions" },
