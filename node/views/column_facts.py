@@ -7,7 +7,7 @@ partners omits some column names, so the facts are combined from all of the reco
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
 from comity.attestation.evaluation.claims import PermittedPartition
@@ -87,7 +87,7 @@ def read_column_facts(version: Version, decided: Sequence[DecidedVersion], colum
         name,
         status,
         tuple(sorted(classes)) if is_complete or (classes and status != "absent") else None,
-        _read_mask(decided, name, status) if status in ("stored", "unlisted") else None,
+        _read_mask(version, decided, name, status) if status in ("stored", "unlisted") else None,
     )
 
 
@@ -115,30 +115,41 @@ def _read_status(
     return "not_allowed" if is_forbidden and not are_all_drops_named else "absent", column
 
 
-def _read_mask(decided: Sequence[DecidedVersion], name: str, status: ColumnStatus) -> ColumnMask | None:
+def read_column_masks(
+    permits: Sequence[PermittedPartition], media_type: str, names: Sequence[str]
+) -> dict[str, ColumnMask]:
+    """Return the mask that a version's permits require for each of the given columns that has one."""
     obligations = (
         (obligation.code, obligation.parameters)
-        for record in decided
-        for obligation in add_column_keys_to_obligations(record.permitted)
+        for permitted in permits
+        for obligation in add_column_keys_to_obligations(permitted)
         if obligation.code in REPLACEMENTS
     )
     try:
-        masks = build_column_obligations(obligations, [name])
+        required = {mask.column.casefold(): mask for mask in build_column_obligations(obligations, names)}
     except DecodeError:
         # No honest step writes under such a permit, but a partner can sign a record for it.
-        return ColumnMask("masked", "apply masks that are invalid or that conflict", is_applied=False)
-    mask = next((mask for mask in masks if mask.column.casefold() == name.casefold()), None)
-    if mask is None:
-        return None
-    parameters = {"column": "the column", **({mask.option: mask.value} if mask.option else {})}
-    is_applied = status == "stored" and not any(
-        record.permitted.intent.run.is_adoption
-        or is_written_externally(record.version.body.content.media_type)
-        for record in decided
+        return dict.fromkeys(
+            names, ColumnMask("masked", "apply masks that are invalid or that conflict", is_applied=False)
+        )
+    is_applied = not is_written_externally(media_type) and not any(
+        each.intent.run.is_adoption for each in permits
     )
-    return ColumnMask(
-        REPLACEMENT_LABELS[mask.code], describe_value_obligation(mask.code, parameters), is_applied
-    )
+    masks: dict[str, ColumnMask] = {}
+    for name in names:
+        if (mask := required.get(name.casefold())) is not None:
+            parameters = {"column": "the column", **({mask.option: mask.value} if mask.option else {})}
+            description = describe_value_obligation(mask.code, parameters)
+            masks[name] = ColumnMask(REPLACEMENT_LABELS[mask.code], description, is_applied)
+    return masks
+
+
+def _read_mask(
+    version: Version, decided: Sequence[DecidedVersion], name: str, status: ColumnStatus
+) -> ColumnMask | None:
+    permits = [record.permitted for record in decided]
+    mask = read_column_masks(permits, version.body.content.media_type, [name]).get(name)
+    return mask if mask is None or status == "stored" else replace(mask, is_applied=False)
 
 
 def find_stated_sources(decided: Sequence[DecidedVersion], column: str) -> dict[str, EdgeKind]:

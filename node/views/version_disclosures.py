@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from comity.attestation.evaluation.claims import match_permitted_partition
+from comity.attestation.evaluation.claims import PermittedPartition, match_permitted_partition
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
     get_column_labels,
@@ -20,6 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import get_signing_credential
 from comity.node.derived_state.export_entries import is_export_entry
 from comity.node.store.rows import RecordRow, build_record_row, compute_slot_subject
+from comity.node.views.column_facts import read_column_masks
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -28,8 +29,7 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
-from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns, fold_case
-from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, resolve_obligation_columns
+from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -38,7 +38,7 @@ CACHED_DECISIONS_MAX: Final = 16
 
 
 class Contents(NamedTuple):
-    """A version's recorded columns, with (column, class) and (column, obligation code) pairs for some of them."""
+    """A version's recorded columns, with (column, class) and (column, kind of mask) pairs for some of them."""
 
     columns: tuple[str, ...] = ()
     classes: frozenset[tuple[str, str]] = frozenset()
@@ -127,14 +127,9 @@ class DisclosureReader:
         first = row.read_body(MaterializationRecord) if row and row.member == core.identity.member else None
         if row is None or first is None:
             return Disclosure()
-        columns, names = first.content.columns, list(map(unescape_column_name, first.content.columns))
-        classes, replaced = set[tuple[str, str]](), set[tuple[str, str]]()
-        data_classes, recipients, authorizations, is_adopted = (
-            set[str](),
-            set[str](),
-            list[Authorization](),
-            False,
-        )
+        columns, classes = first.content.columns, set[tuple[str, str]]()
+        data_classes, recipients = set[str](), set[str]()
+        authorizations, permits = list[Authorization](), list[PermittedPartition]()
         for other, found in _iter_counterparts(core, row):
             header, version = found.read_header(), found.read_body(MaterializationRecord)
             if header is None or version is None or header.governance is None:
@@ -150,19 +145,20 @@ class DisclosureReader:
                 authorizations.append(Authorization(other))
                 continue
             authorizations.append(Authorization(other, decision.permit.epoch, decision.approved_by))
-            is_adopted |= decision.intent.run.is_adoption
-            replaced.update(_iter_replaced_columns(version, decision, names))
+            if permitted := match_permitted_partition(version, decision.intent, decision.permit):
+                permits.append(permitted)
             if governance is not None:
                 recipients.update(
                     rule.declared_recipient for rule in governance.list_asset_rules(first.asset)
                 )
+        masks = read_column_masks(permits, first.content.media_type, list(map(unescape_column_name, columns)))
         contents = Contents(
             columns,
             frozenset(classes),
-            frozenset(replaced),
+            frozenset((name, mask.label) for name, mask in masks.items() if mask.is_applied),
             frozenset(data_classes),
             frozenset(recipients - {""}),
-            is_adopted,
+            any(permitted.intent.run.is_adoption for permitted in permits),
         )
         return Disclosure(first.asset, contents, tuple(authorizations))
 
@@ -181,19 +177,6 @@ def _iter_counterparts(core: CoalitionCore, row: RecordRow) -> Iterator[tuple[Co
             for found in other.store.list_rows_by_subject(compute_slot_subject(other.coalition, *slot)):
                 if (found.kind, found.member) == ("actuation", row.member):
                     yield other, found
-
-
-def _iter_replaced_columns(
-    version: MaterializationRecord, decision: _Decision, names: Sequence[str]
-) -> Iterator[tuple[str, str]]:
-    # Before 0.7.0, adoption didn't check the stored rows against the permit.
-    if decision.intent.run.is_adoption:
-        return
-    permitted = match_permitted_partition(version, decision.intent, decision.permit)
-    for obligation in permitted.claim.obligations if permitted is not None else ():
-        if obligation.code in REPLACEMENTS:
-            targets = set(map(fold_case, resolve_obligation_columns(obligation.parameters, names)))
-            yield from ((name, obligation.code) for name in names if fold_case(name) in targets)
 
 
 def _compile_epoch(core: CoalitionCore, epoch_id: bytes) -> Governance | None:

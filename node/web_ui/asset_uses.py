@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from comity.node.api.context import run_generator_incrementally
@@ -29,4 +30,17 @@ async def build_uses_view(service: CoalitionService, name: str, period: Period) 
         views.append({**direct, "made": derived["made"], "unknown": unknown, "shared_as": shared_as})
     if not views:
         raise errors[0]
-    return {**views[0], "others": views[1:], "member": service.core.identity.member}
+    # Each coalition's search for derived data continues into the other coalitions, so the results overlap.
+    merged = {
+        field: _merge_rows(row for view in views for row in view[field]) for field in ("made", "onward")
+    }
+    return {**views[0], **merged, "others": views[1:], "member": service.core.identity.member}
+
+
+def _merge_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Keep the most recent row for each asset and recipient."""
+    latest: dict[tuple[str, str], dict[str, Any]] = {}
+    for row in rows:
+        key = (row["asset"], row.get("to", ""))
+        latest[key] = max(latest.get(key, row), row, key=lambda candidate: candidate["last"])
+    return list(latest.values())

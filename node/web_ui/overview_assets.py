@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Generator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -14,10 +15,12 @@ from comity.node.derived_state.inspections import find_asset_inspection
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
 from comity.node.views.exports import iter_active_exports
+from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.stored_data import StoredDataScan
 from comity.node.views.version_disclosures import Contents, DisclosureReader, find_record_row
 from comity.node.web_ui.overview_egress import describe_columns
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
@@ -85,10 +88,14 @@ def build_export_rows(
 ) -> Generator[None, None, list[dict[str, Any]]]:
     """Build one row for each export, starting with those that have a warning or need a review."""
     rules: dict[str, list[dict[str, Any]]] = {}
+    invalid = defaultdict[str, set[str]](set)
     for scan in scans:
         governance = scan.core.record_set.get_governance()
         if governance is None or scan.core not in scan.core.coalitions.list_active_cores():
             continue
+        for found in list_own_invalidated_versions(scan.core):
+            if found.newest and (version := scan.core.record_set.get(found.actuation, MaterializationRecord)):
+                invalid[version.body.asset].add(found.state)
         for export in iter_active_exports(scan.core, governance):
             yield from scan.scan_export(export.asset)
             rules.setdefault(export.asset, []).append(_describe_export_rule(scan.core, export))
@@ -97,12 +104,15 @@ def build_export_rows(
     for asset in sorted(rules):
         recorded = _describe_recorded_columns(versions[asset]) if asset in versions else None
         first, *others = sorted(rules[asset], key=lambda rule: not rule["review"])
-        stored = describe_stored_data(asset, scans)
+        stored = describe_stored_data(asset, scans) | {"invalid": sorted(invalid[asset])}
         rows.append({"asset": asset, **first, "other_rules": others, "recorded": recorded, **stored})
         yield
     return sorted(
         rows,
-        key=lambda row: (not (row["warnings"] or row["is_in_audit_mode"]), not row["review"]),
+        key=lambda row: (
+            not (row["warnings"] or row["invalid"] or row["is_in_audit_mode"]),
+            not row["review"],
+        ),
     )
 
 

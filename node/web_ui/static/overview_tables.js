@@ -9,7 +9,7 @@ import { badge } from "./words.js";
 
 export const OPEN_MAX = 8; // rows of a table before the folded ones
 export const NAMED_MAX = 8;
-const REPLACEMENTS = { fixed: "masked", pseudonym: "pseudonymized", coarser: "generalized" };
+const INVALID = { barred: "out of date after a withdrawal", marked: "tainted", quarantined: "quarantined", rolled_back: "latest version rolled back" };
 
 export const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
 export const assetName = ({ member }, asset) => codeName(asset.startsWith(`${member}/`) ? asset.slice(member.length + 1) : asset);
@@ -35,15 +35,16 @@ export const columnLink = (asset, partition = "") => (column) => el("a", { href:
 
 /** Render a version's classified, replaced, and suspicious columns by label, followed by any others in `names`. */
 export function labeledColumns(key, { classed, replaced, guessed, names = [], columns: count }, renderName = codeName) {
-  const labelOf = (name) => [...(classed[name] ?? []), ...(guessed.includes(name) ? ["possible PII"] : []), ...(replaced[name] ?? []).map((code) => REPLACEMENTS[code])].join(", ");
+  const labelOf = (name) => [...(classed[name] ?? []), ...(guessed.includes(name) ? ["possible PII"] : []), ...(replaced[name] ?? [])].join(", ");
   const groups = [...grouped(new Set([...Object.keys(classed), ...guessed, ...Object.keys(replaced), ...names]), labelOf)];
   if (!groups.length) return el("span", { class: "quiet" }, count ? "no classified columns" : "unknown (the record lists no columns)");
   return groups.map(([label, members]) => el("div", {}, foldedRow(`${key}-${label}`, members.map((name) => renderName(name))), label && [" ", badge("marked", label)]));
 }
 
 /** Render an asset's warnings and latest inspection. The reason for a gap, such as audit mode, is never folded. */
-export function storedData({ asset, warnings, inspection, is_in_audit_mode: isInAuditMode }, key) {
+export function storedData({ asset, warnings, inspection, is_in_audit_mode: isInAuditMode, invalid = [] }, key) {
   return [
+    invalid.map((state) => el("div", {}, badge("refuse", INVALID[state]))),
     isInAuditMode ? el("div", {}, badge("refuse", "audit mode"), " Rules are not enforced.") : null,
     warnings.filter(({ code }) => code !== "inspection_failed").map(({ code, message }) => el("div", {}, warningBadge(code), key === "export" && ["gap", "no_record"].includes(code) && [" ", el("bdi", {}, message)])),
     inspection ? el("div", {}, inspected(inspection.worst, inspection.partitions)) : warnings.length ? null : el("div", { class: "quiet" }, "not inspected"),

@@ -16,7 +16,7 @@ export async function uses(rest) {
   const own = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const periods = PERIODS.map(([count, words]) => [count === Number(days) ? el("strong", {}, words) : el("a", { href: usesOf(name, count), id: `days-${count}` }, words), " "]);
   const views = [said, ...said.others];
-  const filled = views.filter((view) => ["uses", "copies", "onward", "looks", "made"].some((name) => view[name].length));
+  const filled = views.filter((view) => ["uses", "copies", "looks"].some((name) => view[name].length));
   const unknown = [...new Set(views.flatMap((view) => view.unknown))];
   const titleOf = ({ shared_as: sharedAs }) => (sharedAs ? ["Under the shared policy ", codeName(sharedAs)] : "Under your own policy");
   return {
@@ -26,7 +26,11 @@ export async function uses(rest) {
       el("h1", { id: "title", tabindex: "-1" }, "Uses of ", own(said.asset), said.partition ? [" (partition ", codeName(said.partition), ")"] : null),
       el("p", { class: "actions" }, "Show ", periods),
       views.some((view) => view.uses.length || view.copies.length) ? null : el("p", { class: "lead" }, "Your node has no record of any step or partner reading this asset in this period. It can't see who collects an export from your data stores."),
-      filled.map((view, index) => [said.others.length > 0 && el("h2", {}, titleOf(view)), renderUses(view, said.member, own, said.others.length ? "h3" : "h2", index ? `-${index}` : "")]),
+      filled.map((view, index) => [said.others.length > 0 && el("h2", {}, titleOf(view)), renderUses(view, own, said.others.length ? "h3" : "h2", index ? `-${index}` : "")]),
+      said.onward.length ? el("h2", {}, "Derived data sent to partners") : null,
+      list(said.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "all members" : each.to}, most recently on `, time(each.last)]), { id: "onward" }),
+      said.made.length ? el("h2", {}, "Downstream assets") : null,
+      list(said.made.map((each) => [own(each.asset), each.member === said.member ? null : ` at ${each.member}`, ", last created on ", time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: "made" }),
       unknown.length ? el("h2", {}, "What this page cannot show") : null,
       list(unknown, { id: "unknown" }),
     ],
@@ -34,7 +38,7 @@ export async function uses(rest) {
 }
 
 /** Render one coalition's records. `suffix` keeps the element IDs unique. */
-function renderUses(view, member, own, heading, suffix) {
+function renderUses(view, own, heading, suffix) {
   const [copies, fetches] = [false, true].map((fetched) => [...grouped(view.copies.filter((copy) => copy.fetched === fetched), (copy) => copy.to)]);
   const more = (count) => (count ? el("p", {}, `${count} more not shown.`) : null);
   return [
@@ -45,13 +49,9 @@ function renderUses(view, member, own, heading, suffix) {
     fetches.length ? el(heading, {}, "Tables fetched by partners") : null,
     list(fetches.map(copied), { id: `fetches${suffix}` }),
     more(view.copies_more),
-    view.onward.length ? el(heading, {}, "Derived data sent to partners") : null,
-    list(view.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "all members" : each.to}, most recently on `, time(each.last)]), { id: `onward${suffix}` }),
     view.looks.length ? el(heading, {}, "People who viewed the rows") : null,
     list(view.looks.map((look) => [subject(look.who), ` viewed version ${look.generation}`, look.partition ? [" of partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: `looks${suffix}` }),
     more(view.looks_more),
-    view.made.length ? el(heading, {}, "Downstream assets") : null,
-    list(view.made.map((each) => [own(each.asset), each.member === member ? null : ` at ${each.member}`, ", last created on ", time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: `made${suffix}` }),
   ];
 }
 

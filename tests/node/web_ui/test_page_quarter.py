@@ -47,8 +47,9 @@ def build_own_policy(newsletter):
     )
     entries = {
         "*/patients": 'health\ncolumn_classes = { personal = ["email", "patient_id"] }',
-        "*/newsletter": f'outgoing\nkeep = ["ward"]\n{newsletter}',
+        "*/newsletter": f"outgoing\n{newsletter}",
         "*/released": released,
+        "*/registry": released,
         "*/feedback": 'outgoing\nkeep = ["notes"]',
         "*/billing": 'outgoing\nkeep = ["ward"]\nwithhold = ["email", "patient_id"]',
     }
@@ -73,7 +74,9 @@ def run_quarter(study, go_back_days):
     def withdraw(*people):
         study.release(pd.DataFrame({"patient_id": people}), comity.Asset("withdrawals", subject="patient_id"))
 
-    first_policy = build_own_policy(f'keep_personal = ["contact"]\ndeclared_recipient = "{VENDOR}"')
+    first_policy = build_own_policy(
+        f'keep = ["ward"]\nkeep_personal = ["contact"]\ndeclared_recipient = "{VENDOR}"'
+    )
     here.create_coalition("home", [north], first_policy, RULES)
     here.create_coalition(
         "study", [north, study.institute], build_policy_toml({"*/released": "open", "*/pooled": "open"})
@@ -86,6 +89,7 @@ def run_quarter(study, go_back_days):
     withdraw("P1001")
     derive("released")
     study.read()
+    derive("registry")
     derive("billing")
 
     go_back_days(45)
@@ -99,7 +103,9 @@ def run_quarter(study, go_back_days):
     north.comity("audit-mode", "end", "billing")
 
     go_back_days(0)
-    second_policy = build_own_policy('mask = { contact = "hidden" }\ndeclared_recipient = "Survey Ltd"')
+    second_policy = build_own_policy(
+        'keep = ["ward", "contact"]\nmask = { "class:personal" = "hidden" }\ndeclared_recipient = "Survey Ltd"'
+    )
     here.change_policy("home", [north], second_policy, RULES)
     send_newsletter()
     derive("released")
@@ -174,6 +180,8 @@ def check_exports(page):
     )
     assert billing[1].startswith("ward recorded")
     assert ("audit mode" in billing[3], "audit mode" in released[3]) == (True, False)
+    assert "out of date" in read_rows(page, "#exports", "registry")[0][3]
+    assert "out of date" not in released[3]
     assert "changed outside Comity" in newsletter[3]
 
 
