@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.audit.csv_escaping import UTF8_BOM, format_csv_line
 from comity.node.audit.legacy.formats import LAST_COLUMNS
-from comity.node.audit.rows import OUTCOMES, ReportRow, describe_row
+from comity.node.audit.rows import OUTCOMES, STATUSES, ReportRow, describe_row
 from comity.node.audit.signed_folder import build_folder_error, decode_report_json
 from comity.node.audit.statement import JSONL_FILE, ReportStatement
 from comity.node.client.json_values import to_json_value
@@ -77,6 +77,7 @@ def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, by
                 columns = [column for terms in value["tables"] for column in terms["columns"]]
                 newer = {
                     "column_classes": value["assets"],
+                    "declared_recipient": value["assets"],
                     "each_version": value["releases"],
                     "cutoffs": columns,
                 }
@@ -114,5 +115,9 @@ def read_report_rows(folder: Path) -> Iterator[ReportRow]:
             if row.outcome not in OUTCOMES:
                 raise build_folder_error(
                     f"line {number} of {JSONL_FILE} has the unrecognized outcome {row.outcome!r:.80}"
+                )
+            if row.status and row.status not in STATUSES:
+                raise build_folder_error(
+                    f"line {number} of {JSONL_FILE} has the unrecognized status {row.status!r:.80}"
                 )
             yield row

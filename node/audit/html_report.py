@@ -25,7 +25,7 @@ from comity.node.audit.headline import (
 )
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.row_counts import DEFAULT_GROUPINGS, RowTally
-from comity.node.audit.rows import OUTCOMES, ReportRow
+from comity.node.audit.rows import OUTCOMES, STATUSES, ReportRow, format_truncated_list
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.templates import Requirement
 from comity.node.audit.unicode_escapes import escape_invisible_characters
@@ -43,8 +43,16 @@ _COLOR_ALIASES: Final = {
     "may_fetch": "copy_approved",
     "result_approved": "approved",
     "result_declined": "declined",
+    "written": "execute",
+    "partly written": "approved",
+    "adopted": "restrict",
+    "blocked": "refuse",
+    "failed": "declined",
+    "discarded": "withdrawn",
+    "never reported": "defer",
+    "": "voted",
 }
-"""Maps an outcome to the outcome whose color it shares."""
+"""Maps an outcome or a status to the outcome whose color it shares."""
 _CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 _TONE_CSS_CLASSES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
 
@@ -77,6 +85,11 @@ def _render_outcome(outcome: str) -> str:
     return (
         f'<span class="word"><span class="key {_COLOR_ALIASES.get(outcome, outcome)}"></span>{outcome}</span>'
     )
+
+
+def _render_status(status: str, wording: Wording) -> str:
+    name = f"<b>{status}</b>" if status else wording("totals.no_status")
+    return f'<span class="word"><span class="key {_COLOR_ALIASES[status]}"></span>{name}</span>'
 
 
 def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
@@ -163,18 +176,13 @@ def _render_log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterato
 def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     wording = audit.wording
     yield f"<h2>{wording('page.totals')}</h2>"
+    if tally.has_statuses:
+        yield f"<p>{wording('totals.scope')}</p>"
     if not tally.rows:
         yield f"<p>{wording('page.no_rows')}</p>"
         return
     yield f"<p>{wording('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
-    lines = [
-        (_render_outcome(name), wording(f"outcome.{name}"), f"{count:,}")
-        for name, count in audit.totals.items()
-    ]
-    total = (f"<b>{wording('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
-    yield _render_table(
-        (wording("page.outcome"), wording("page.meaning"), wording("page.rows")), [*lines, total]
-    )
+    yield from _render_status_totals(tally) if tally.has_statuses else _render_outcome_totals(audit, tally)
     if tally.unproved:
         yield f"<p>{wording('page.unproved', count=tally.unproved)}</p>"
     if tally.outside:
@@ -192,6 +200,45 @@ def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     yield from _render_chart(tally)
     yield f"<h2>{wording('page.requesters')}</h2>"
     yield from (_render_count_table(tally, total) for total in DEFAULT_GROUPINGS)
+
+
+def _render_outcome_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
+    wording = audit.wording
+    lines = [
+        (_render_outcome(name), wording(f"outcome.{name}"), f"{count:,}")
+        for name, count in audit.totals.items()
+    ]
+    total = (f"<b>{wording('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
+    yield _render_table(
+        (wording("page.outcome"), wording("page.meaning"), wording("page.rows")), [*lines, total]
+    )
+
+
+def _render_status_totals(tally: RowTally) -> Iterator[str]:
+    """Yield the totals by status, and then by outcome and status, so that no blocked row counts as just permitted."""
+    wording, counts = tally.wording, tally.count_by_status() or {}
+    heading, meaning, rows = wording("totals.status"), wording("page.meaning"), wording("page.rows")
+    lines = [
+        (_render_status(name, wording), wording(f"status.{name}"), f"{count:,}")
+        for name, count in counts.items()
+    ]
+    if others := tally.rows - sum(counts.values()):
+        lines.append((_render_status("", wording), wording("totals.no_status_meaning"), f"{others:,}"))
+    total = (f"<b>{wording('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
+    yield _render_table((heading, meaning, rows), [*lines, total])
+    yield f"<p>{wording('totals.outcomes')}</p>"
+    pairs = (
+        (
+            name,
+            wording(f"outcome.{name}"),
+            _render_status(status, wording),
+            f"{count:,}",
+        )
+        for name in OUTCOMES
+        for status in (*STATUSES, "")
+        if (count := tally.by_outcome_and_status[name, status])
+    )
+    yield _render_table((wording("page.outcome"), meaning, heading, rows), pairs)
 
 
 def _render_count_table(tally: RowTally, requirement: Requirement) -> str:
@@ -225,8 +272,8 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
     length = 10 if (last - first).days < DAYS_MAX else 7
     days = (str(first + timedelta(days))[:length] for days in range((last - first).days + 1))
     bars = {name: Counter[str]() for name in days}
-    for (day, outcome), count in tally.days.items():
-        bars.setdefault(day[:length], Counter())[outcome] += count
+    for (day, series), count in tally.days.items():
+        bars.setdefault(day[:length], Counter())[series] += count
     largest_total, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
     yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.wording("page.chart_label")}">'
     yield (
@@ -235,14 +282,15 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
     )
     for number, (name, bar) in enumerate(bars.items()):
         x, y = 54 + number * width, 170.0
-        for outcome in (outcome for outcome in OUTCOMES if bar[outcome]):
-            height = 160 * bar[outcome] / largest_total
+        for series in (series for series in (*OUTCOMES, *STATUSES, "") if bar[series]):
+            label = series or tally.wording("totals.no_status")
+            height = 160 * bar[series] / largest_total
             y -= height
             yield (
-                f'<rect class="{_COLOR_ALIASES.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}"'
+                f'<rect class="{_COLOR_ALIASES.get(series, series)}" x="{x:.1f}" y="{y:.1f}"'
                 f' width="{width * 0.85:.1f}"'
                 f' height="{height:.1f}">'
-                f"<title>{_escape(name)}: {bar[outcome]:,} {outcome}</title></rect>"
+                f"<title>{_escape(name)}: {bar[series]:,} {label}</title></rect>"
             )
         if number % int(1 + 80 // width) == 0 and x < 840:  # noqa: PLR2004  the last label needs room
             yield f'<text x="{x:.1f}" y="185">{_escape(name)}</text>'
@@ -302,11 +350,13 @@ def _render_decisions(tally: RowTally) -> Iterator[str]:
     yield f"<h2>{wording('page.decisions')}</h2>"
     if len(shown) < tally.rows:
         yield f"<p>{wording('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
-    headings = (wording("page.time"), wording("page.outcome"), wording("page.decision"))
-    yield _render_table(headings, (_render_decision_cells(row, wording) for row in shown), "wide")
+    status = [wording("totals.status")] if tally.has_statuses else []
+    headings = (wording("page.time"), *status, wording("page.outcome"), wording("page.decision"))
+    yield _render_table(headings, (_render_decision_cells(row, tally) for row in shown), "wide")
 
 
-def _render_decision_cells(row: ReportRow, wording: Wording) -> tuple[str, str, str]:
+def _render_decision_cells(row: ReportRow, tally: RowTally) -> tuple[str, ...]:
+    wording = tally.wording
     facts = {
         wording("page.classes"): ", ".join(row.classes),
         wording("page.classes_left"): ", ".join(row.classes_left),
@@ -316,11 +366,21 @@ def _render_decision_cells(row: ReportRow, wording: Wording) -> tuple[str, str, 
         wording("page.row_epoch"): format_csv_cell(row.epoch),
         wording("page.row_record"): row.record[:16],
     }
+    if tally.has_statuses:
+        facts[wording("use.written_by")] = format_truncated_list(row.written_by, wording)
+        if row.epoch is not None:
+            facts[wording("page.row_epoch")] = wording(
+                "policy.epoch", epoch=row.epoch, at=row.epoch_drafted_at, signers=", ".join(row.epoch_signers)
+            )
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
     own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
     mark = "" if row.bundle else f"<b>{wording('page.unproved_row')}</b> "
     return (
         _render_time(row.at),
-        _render_outcome(row.outcome),
+        *(
+            [_render_status(row.status, wording), row.outcome]
+            if tally.has_statuses
+            else [_render_outcome(row.outcome)]
+        ),
         f"{mark}{_escape(row.text)}<small>{_escape(details)}</small>{own}",
     )

@@ -21,14 +21,16 @@ from comity.node.audit.log_files import (
 )
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.row_sources import WRITER_ONLY_CLAIMS, is_approval_or_decline, is_copy_observation
-from comity.node.audit.rows import ReportRow
+from comity.node.audit.rows import STATUS_FORMAT, ReportRow
 from comity.node.audit.statement import ReportStatement
 from comity.node.store.history import HeaderSummary, build_stored_record
+from comity.protocol.bodies.stops import STOP_CLAIM, parse_stop
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 _TABLES: Final = """
 CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE unlogged (id PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE permits (id PRIMARY KEY, authority) WITHOUT ROWID;
 CREATE TABLE absent (id PRIMARY KEY, intent, at, what);
 CREATE INDEX absent_permits ON absent (intent);
 """
@@ -54,6 +56,8 @@ def check_for_missing_rows(
                 continue
             if header.kind == "intent":
                 database.execute("DELETE FROM unlogged WHERE id = ?", (record.hex(),))
+            elif header.kind == "permit":
+                database.execute("INSERT OR IGNORE INTO permits VALUES (?, ?)", (record, header.authority))
             body = next(bodies, b"") if audit.includes_observation_body(header) else None
             if header.at < max(audit.question.since, pruned):
                 continue
@@ -66,18 +70,21 @@ def check_for_missing_rows(
         (unlogged,) = database.execute("SELECT count(*) FROM unlogged").fetchone()
     if finder.without_version:
         verdict.gaps.append(audit.wording("doubt.without_version", count=finder.without_version))
+    if finder.without_permit:
+        verdict.gaps.append(audit.wording("stop.without_permit", count=finder.without_permit))
     return int(unlogged)
 
 
 def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
     """Yield the IDs of the records that an audit report row represents, so that they don't count as omitted.
 
-    Every row represents its main record. An intent's row also represents the decision, approval, decline, or versions
-    that the row lists. Other kinds of row can't represent those records.
+    Every row represents its main record. An intent's row also represents the decision, approval, decline, stops, or
+    versions that the row lists. Other kinds of row can't represent those records.
     """
     yield row.record
     if row.asked_at:
         yield from (f"request {row.record}", row.decision, row.answer, *row.versions, *row.taken_back)
+        yield from row.stops
 
 
 class _MissingRowFinder:
@@ -85,6 +92,7 @@ class _MissingRowFinder:
         self, database: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]
     ) -> None:
         self._execute, self._audit, self.without_version = database.execute, audit, 0
+        self.without_permit = 0
         since, before = (
             format_utc_timestamp(audit.question.since),
             format_utc_timestamp(audit.question.before),
@@ -128,10 +136,21 @@ class _MissingRowFinder:
         elif is_approval_or_decline(observation):
             if any(self._has_row(f"request {subject.hex()}") for subject in header.subject):
                 self._require_row(record.hex(), description)
+        elif observation.body.claim == STOP_CLAIM and self._audit.v >= STATUS_FORMAT:
+            if header.outcome == "observed" and len(header.subject) == 1 and parse_stop(observation.body):
+                self._check_stop(record, header, description)
         elif not is_copy_observation(observation):
             return
         elif observation.body.claim in WRITER_ONLY_CLAIMS:
             # An honest node has no row for these observations if it has pruned the version that they refer to.
             self.without_version += not self._has_row(record.hex())
         else:
+            self._require_row(record.hex(), description)
+
+    def _check_stop(self, record: bytes, header: HeaderSummary, description: str) -> None:
+        permit = self._execute("SELECT authority FROM permits WHERE id = ?", header.subject).fetchone()
+        if permit is None:
+            # An honest node has no row for the stop if the permit was pruned, or was signed with an earlier key.
+            self.without_permit += not self._has_row(record.hex())
+        elif permit == (header.authority,):
             self._require_row(record.hex(), description)

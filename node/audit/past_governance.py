@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from comity.attestation.authority.epochs import EpochState, verify_epoch_chain
+from comity.attestation.authority.epochs import EpochState, list_non_signers, verify_epoch_chain
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
 from comity.attestation.policy.releases import is_class_within
@@ -54,6 +54,8 @@ class GovernanceHistory:
         self._commits: dict[bytes, StoredRecord] = {}
         self._states: tuple[EpochState, ...] = ()
         self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
+        self._signers: dict[int, tuple[str, ...]] = {}
+        self._recipients: dict[tuple[bytes, str], str] = {}
         self._sentences: dict[tuple[object, ...], str] = {}
 
     @property
@@ -72,6 +74,8 @@ class GovernanceHistory:
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
+        self._signers.clear()
+        self._recipients.clear()
         self._sentences.clear()
         for record in records:
             if record.header.kind in ("policy", "taxonomy"):
@@ -120,6 +124,26 @@ class GovernanceHistory:
 
     def get_epoch_number(self, epoch: bytes) -> int | None:
         return self._numbers.get(epoch)
+
+    def list_epoch_signers(self, number: int) -> tuple[str, ...]:
+        """Return the organizations that signed an epoch, including any that it removes from the coalition."""
+        if number not in self._signers:
+            record, epochs = (
+                self._chain[number].to_signed_record(),
+                self._chain[max(number - 1, 0) : number + 1],
+            )
+            members = (member for epoch in epochs for member in epoch.body.members)
+            signers = {member.id for member in members if not list_non_signers(record, (member,))}
+            self._signers[number] = tuple(sorted(signers))
+        return self._signers[number]
+
+    def find_declared_recipient(self, epoch: bytes, asset: str) -> str:
+        """Return the recipient that an epoch's policies declare for an asset, or all of them if they differ."""
+        if (epoch, asset) not in self._recipients:
+            entries = filter(None, (policy.find_entry(asset) for policy in self._list_policies(epoch)))
+            names = {entry.declared_recipient for entry in entries} - {""}
+            self._recipients[epoch, asset] = "; ".join(sorted(names))
+        return self._recipients[epoch, asset]
 
     def _list_policies(self, epoch: bytes) -> list[Policy]:
         digests = self.epochs[epoch].policies if epoch in self.epochs else ()

@@ -70,13 +70,8 @@ class ReportContext:
         own = self.history.member
         epochs = list(self.history.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
-        has_others, has_partners = (
-            self.signing.home.has_multiple_coalitions,
-            any(ids != {own} for ids in members),
-        )
-        add_coverage_limitations(
-            coverage, self.store, since, has_others=has_others, has_partners=has_partners
-        )
+        has_partners = any(ids != {own} for ids in members)
+        add_coverage_limitations(coverage, self.store, since, has_partners=has_partners)
         coverage.uncovered += describe_restores(self.signing.home, since)
         joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)

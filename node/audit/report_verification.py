@@ -74,6 +74,7 @@ class ReportCheckResult:
         verdict: the result of checking the report's log, or `None` if the report has no log.
         proof: the bundle that proves the signature on the report's `statement.json`.
         totals: the number of rows that bundles prove, by outcome.
+        statuses: the number of rows by status, including unproved rows. `None` if the format has no statuses.
         difference: where the HTML page or another file is wrong. Set only if the log check also found problems.
         gap: if this report continues an earlier one, the interval between their reporting periods.
         reworded: for a report in an older format, the files whose wording differs from what this release writes.
@@ -85,6 +86,7 @@ class ReportCheckResult:
     proof: VerifiedBundle
     verdict: LogVerdict | None = None
     totals: Counter[str] = field(default_factory=Counter[str])
+    statuses: dict[str, int] | None = None
     difference: str = ""
     gap: tuple[int, int] | None = None
     bundles: int = 0
@@ -146,6 +148,7 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
         )
     if tally.count_by_outcome() != audit.totals:
         raise build_folder_error(f"the totals in {STATEMENT_FILE} do not match the rows in {JSONL_FILE}")
+    checker.result.statuses = tally.count_by_status()
     if verdict is None or not audit.has_frozen_wording:
         checker.result.reworded.add(HTML_FILE)
         return checker.result

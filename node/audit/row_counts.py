@@ -1,4 +1,4 @@
-"""Counts an audit report's rows by day, outcome, and purpose, and selects the rows for its HTML page."""
+"""Counts an audit report's rows by day, outcome, status, and purpose, and selects the rows for its HTML page."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.out_of_date_versions import OutOfDateVersions
 from comity.node.audit.row_filter import ReportQuery
-from comity.node.audit.rows import OUTCOMES, RETURNED_COLUMNS_FORMAT, ReportRow
+from comity.node.audit.rows import OUTCOMES, RETURNED_COLUMNS_FORMAT, STATUS_FORMAT, STATUSES, ReportRow
 from comity.node.audit.templates import Requirement, load_templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -36,7 +36,10 @@ class RowTally:
             for requirement in requirements
             if requirement.by
         }
+        # The chart shows statuses, or outcomes if the format has no statuses.
         self.days = Counter[tuple[str, str]]()
+        self.has_statuses = format_version >= STATUS_FORMAT
+        self.by_outcome_and_status = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
         self._query, self._period = (
@@ -51,7 +54,8 @@ class RowTally:
         self.unproved += not row.bundle
         is_in_period = self._period[0] <= row.at < self._period[1]
         self.outside += not (is_in_period and self._query.matches(row))
-        self.days[row.at[:10], row.outcome] += 1
+        self.days[row.at[:10], row.status if self.has_statuses else row.outcome] += 1
+        self.by_outcome_and_status[row.outcome, row.status] += 1
         self.epochs.add(row.epoch)
         self.out_of_date.add_row(row)
         for (by, outcomes), counts in self.groups.items():
@@ -63,12 +67,17 @@ class RowTally:
                 counts[tuple(self._get_group_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
         is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
+        is_notable = is_notable or row.stops or row.status == "partly written"
         candidates = self._display_candidates[row.outcome in _ROUTINE_OUTCOMES and not is_notable]
         if len(candidates) < DISPLAYED_ROWS_MAX:
             candidates.append(row)
 
     def _get_group_value(self, row: ReportRow, name: str) -> str:
+        if name == "status":
+            return row.status or self.wording("totals.no_status")
         if name == "recipient" and row.classes_left:
+            if row.declared_recipient and self.has_statuses:
+                return self.wording("policy.recipient_cell", name=row.declared_recipient)
             return row.recipient or self.wording("page.not_recorded")
         if name == "columns_withheld" and self._uses_returned_columns:
             # A version's record may count a withheld column without giving its name.
@@ -81,9 +90,18 @@ class RowTally:
 
     def count_by_outcome(self) -> dict[str, int]:
         counts = Counter[str]()
-        for (_, outcome), count in self.days.items():
+        for (outcome, _), count in self.by_outcome_and_status.items():
             counts[outcome] += count
         return {outcome: counts[outcome] for outcome in OUTCOMES if counts[outcome]}
+
+    def count_by_status(self) -> dict[str, int] | None:
+        """Return the number of rows with each status, or `None` if the report's format has no statuses."""
+        counts = Counter[str]()
+        for (_, status), count in self.by_outcome_and_status.items():
+            counts[status] += count
+        return (
+            {status: counts[status] for status in STATUSES if counts[status]} if self.has_statuses else None
+        )
 
     def select_displayed_rows(self) -> list[ReportRow]:
         """Return the rows to display on the HTML page, by time. If there are too many, omit routine permits first."""

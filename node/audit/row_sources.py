@@ -2,7 +2,7 @@
 
 A copy event is a signed record of something that happened to an asset version or to its release to partners. It can be
 a copy, an approval, a decline, a wait for approval, a view, or a deletion. The other records that rows need include
-votes, approvals, declines, and asset versions.
+votes, approvals, declines, stops, and asset versions.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
+from comity.protocol.bodies.stops import read_stop
 from comity.protocol.bodies.workloads import select_workload_observations
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 
@@ -88,13 +89,13 @@ def collect_intent_records(
             votes.append(record)
         elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
             decision_times.append(body.t)
-            versions = [
-                r for r in find_related(record.id) if _is_committed_version(r) and r.header.member == member
-            ]
+            results = list(find_related(record.id))
+            versions = [r for r in results if _is_committed_version(r) and r.header.member == member]
             rollbacks = [
                 r for version in versions for r in find_adverse(version.id) if r.header.kind == "actuation"
             ]
             needed += (record, *versions, *(r for r in rollbacks if r.header.member == member))
+            needed += (r for r in results if read_stop(record, r) is not None)
         elif kind == "observation" and is_approval_or_decline(record):
             needed += (record, *_find_revocations(record, find_adverse))
     if decision_times:
@@ -218,7 +219,7 @@ def iter_row_sources(
     """Yield each record in `candidates` that an audit report should list, together with its related records.
 
     Reports list intents, and events that concern copies of a version, such as releases and deletions. An intent is
-    listed if it was created, voted on, approved, declined, or executed during the reporting period.
+    listed if it was created, voted on, approved, declined, executed, or stopped during the reporting period.
     """
     newest = {
         compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()

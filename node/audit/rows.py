@@ -15,7 +15,13 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 
 OUTCOMES: Final = load_wording(NEWEST_FORMAT).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
+STATUSES: Final = load_wording(NEWEST_FORMAT).sections["status"]
+"""The statuses of rows, each with its meaning, in the order of the totals."""
+STOP_STATUSES: Final = ("blocked", "failed", "discarded")
+"""The statuses that a step can report. If it reports several for one output, the row gets the first in this order."""
 Strings = tuple[str, ...]
+STATUS_FORMAT: Final = 8
+"""The first format that has `status` and the columns after it."""
 PERMIT_USE_FORMAT: Final = 7
 """The first format whose rows state that a request is an adoption, or that a permit has no recorded version."""
 RETURNED_COLUMNS_FORMAT: Final = 6
@@ -96,7 +102,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     realm: str = ""
     """The environment: production or a preview."""
     run: str = ""
-    """The orchestrator's run ID."""
+    """The orchestrator's ID for the run that made the request. A later run can use the permit: see `written_by`."""
     code: str = ""
     """The digest of the step's code."""
     epoch: int | None = None
@@ -152,6 +158,23 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     gives each workload's issuer, subject, and number of versions."""
     images: Strings = ()
     """The digests of the container images that those workloads ran, if the writer's node checked them."""
+    status: str = ""
+    """What happened to the output or copy: one of the statuses listed below. Empty if the row is not about a write, as
+    for an approval, a permitted query, or a deletion."""
+    written_by: Strings = ()
+    """The IDs of the runs that wrote the row's versions, from their signed start records. Empty for adopted data."""
+    stop_causes: Strings = ()
+    """The cause codes that the step reported when it stopped after the vote, even if a retry then succeeded. A stop is
+    the step's own report, and does not prove that nothing was stored."""
+    declared_recipient: str = ""
+    """The export's intended recipient according to the policy that applied. This is the policy's claim, not an observed
+    delivery, so it also appears if the export was blocked."""
+    epoch_drafted_at: str = ""
+    """The time at which the policy version in `epoch` was drafted. It took effect after the members had signed it."""
+    epoch_signers: Strings = ()
+    """The organizations that signed that policy version."""
+    stops: Strings = ()
+    """The IDs of the records of the step's stops."""
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
@@ -227,6 +250,7 @@ def _describe_request(row: ReportRow, wording: Wording, format_version: int) -> 
         wording(columns, columns=format_truncated_list(row.columns_withheld, wording)) if has_columns else "",
         wording(partitions, count=row.partitions_withheld) if row.partitions_withheld else "",
         row.text,
+        wording("policy.recipient", name=row.declared_recipient) if row.declared_recipient else "",
         wording("row.versions", count=len(row.versions)) if row.versions else "",
     ]
 
@@ -250,7 +274,10 @@ def _describe_outcome(row: ReportRow, wording: Wording) -> str:
     """
     if row.outcome == "defer" and not row.votes:
         return wording("row.no_votes")
-    return wording("row.outcome", outcome=wording(f"outcome.{row.outcome}"))
+    outcome = wording(f"outcome.{row.outcome}")
+    if row.stops and row.status in STOP_STATUSES and row.outcome in ("execute", "restrict"):
+        return wording("stop.outcome", status=row.status, outcome=outcome)
+    return wording("row.outcome", outcome=outcome)
 
 
 def _describe_requester(row: ReportRow, wording: Wording) -> str:

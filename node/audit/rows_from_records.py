@@ -35,8 +35,20 @@ from comity.attestation.state_machines.releases import (
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
+from comity.node.audit.row_status import (
+    PermitUse,
+    get_undecided_status,
+    list_writing_runs,
+    set_decision_status,
+)
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT, set_workload_fields
-from comity.node.audit.rows import PERMIT_USE_FORMAT, RETURNED_COLUMNS_FORMAT, ReportRow, Strings
+from comity.node.audit.rows import (
+    PERMIT_USE_FORMAT,
+    RETURNED_COLUMNS_FORMAT,
+    STATUS_FORMAT,
+    ReportRow,
+    Strings,
+)
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
@@ -50,7 +62,9 @@ from comity.protocol.bodies.execution import (
     VoteRequest,
 )
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
+from comity.protocol.bodies.stops import Stop, read_stop
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
@@ -97,6 +111,9 @@ class RowSource:
         )
         # The version that accompanies an approval of copies serves only to identify the asset.
         copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
+        if history.format_version >= STATUS_FORMAT:
+            row.status = "written" if row.outcome == "copied" else ""
+            row.written_by = list_writing_runs(copied, history)
         supporting_records = [
             self.root,
             *_iter_versions_and_credentials(history, copied),
@@ -223,6 +240,13 @@ class IntentRowBuilder:
         self._votes_by_decision: dict[bytes, list[StoredRecord]] = {}
         self._code: dict[bytes, list[ValidCodeStatements]] = {}
         self._holder = history.describe_credential_holder(self.intent.body.credential)
+        self._has_status = history.format_version >= STATUS_FORMAT
+        self._stops: dict[tuple[bytes, int], dict[bytes, Stop]] = {}
+        for permit in by_kind.get("permit", ()) if self._has_status else ():
+            for record in by_kind.get("observation", ()):
+                if (stop := read_stop(permit, record)) is not None:
+                    for index in stop.outputs:
+                        self._stops.setdefault((permit.id, index), {})[record.id] = stop
 
     def iter_rows(self) -> Iterator[ReportRow]:
         """Yield each asset's rows in time order: its decisions, approvals, declines, and any pending status."""
@@ -241,7 +265,9 @@ class IntentRowBuilder:
             rows = [
                 self._build_decision_row(index, group, decision, versions_by_permit.get(decision.id, []))
                 for decision in self.decisions
-                if decision is newest[decision.body.ask] or decision.id in versions_by_permit
+                if decision is newest[decision.body.ask]
+                or decision.id in versions_by_permit
+                or (decision.id, index) in self._stops
             ]
             if self.votes or not self.decisions:
                 rows.append(self._build_undecided_row(index, group, declines))
@@ -305,6 +331,13 @@ class IntentRowBuilder:
         )
         self._add_authors_and_reviewers(row, index, group, decision)
         versions = self.add_versions(row, results)
+        if self._has_status:
+            row.written_by = list_writing_runs(versions, self.history)
+            sentences = set_decision_status(
+                row, self._find_permit_use(index, group, decision), self.history.wording
+            )
+            # `describe_row` recognizes an offered table by the start of the text, so these sentences can't go first.
+            _append_row_text(row, *sentences)
         contents = [version.body.content for version in versions]
         is_elsewhere = (
             not versions and row.member != self.history.member and row.outcome in ("execute", "restrict")
@@ -324,6 +357,19 @@ class IntentRowBuilder:
         supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
+
+    def _find_permit_use(self, index: int, group: PartitionGroup, decision: StoredRecord) -> PermitUse:
+        claim = self._claims.get((decision.id, index))
+        ranges = claim.extent.items if claim is not None else ()
+        return PermitUse(
+            permitted=frozenset(
+                item.partition for first, last in ranges for item in group.items[first : last + 1]
+            ),
+            written=frozenset(version.body.partition for version in self.list_materializations(group)),
+            stops=self._stops.get((decision.id, index), {}),
+            is_adoption=self.intent.body.run.is_adoption,
+            is_replaced=self.intent.member == self.history.member and decision is not self.decisions[-1],
+        )
 
     def _add_enforcement_text(self, row: ReportRow, contents: list[Content]) -> None:
         """Add text to `row` that describes how the permit was enforced on database tables.
@@ -404,6 +450,10 @@ class IntentRowBuilder:
             row.own_word = self.history.wording("own.no_later_decision")
             _append_row_text(row, self.history.wording("row.asked_again"))
         votes = self._get_votes(None)
+        if self._has_status:
+            modes = {vote.body.judgements[index].outcome.mode for vote in votes}
+            has_objection = not modes.isdisjoint((OutcomeKind.DEFER, OutcomeKind.REFUSE))
+            row.status = get_undecided_status(row.outcome, has_objection=has_objection)
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.responses)), at)
         return row
@@ -446,9 +496,9 @@ class IntentRowBuilder:
         if not is_waiting:
             row.votes = row.causes = row.columns_withheld = row.obligations = ()
             row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
-            row.workloads = row.images = ()
+            row.workloads = row.images = row.written_by = row.stop_causes = row.stops = ()
             row.partitions_withheld, row.rows_made = 0, 0
-            row.decision = row.own_word = row.text = ""
+            row.decision = row.own_word = row.text = row.status = ""
             _append_row_text(row, "" if is_approval else self.format_decline_reason(response))
         if (removal_epoch := self.history.find_key_removal_epoch(response)) is not None:
             _append_row_text(row, self.history.wording("row.void_answer", epoch=removal_epoch))
@@ -556,6 +606,7 @@ class IntentRowBuilder:
         causes += (reason for evaluation in evaluations for reason in evaluation.outcome.needs)
         row.causes = sort_unique(reason.code for reason in causes)
         self._add_inputs(row, group, epoch)
+        self._add_policy_fields(row, group, epoch)
         sentences = [self.history.describe_reason(epoch, reason) for reason in causes]
         if decision is None:
             row.own_word = self.history.wording("own.no_decision")
@@ -583,6 +634,14 @@ class IntentRowBuilder:
             for source in note.copy_of
         )
         _append_row_text(row, *sentences)
+
+    def _add_policy_fields(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
+        if not self._has_status or row.epoch is None:
+            return
+        row.epoch_drafted_at = format_utc_timestamp(self.history.epochs[epoch].started)
+        row.epoch_signers = self.history.list_epoch_signers(row.epoch)
+        if not (row.realm.startswith("preview/") or get_extract_source(group.asset)):
+            row.declared_recipient = self.history.find_declared_recipient(epoch, group.asset)
 
     def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()

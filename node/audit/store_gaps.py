@@ -166,14 +166,13 @@ def check_partner_votes(
 
 
 def add_coverage_limitations(
-    coverage: StoreCoverage, store: HistoryReader, since: int, *, has_others: bool, has_partners: bool
+    coverage: StoreCoverage, store: HistoryReader, since: int, *, has_partners: bool
 ) -> None:
     """Add a note to `coverage` for each kind of activity that an audit report can't show.
 
     Such activity either is never recorded, or has had its records pruned or lost.
 
     Args:
-        has_others: whether the node also belongs to other coalitions.
         has_partners: whether this coalition has ever had other members.
     """
     limits = coverage.uncovered
@@ -181,11 +180,6 @@ def add_coverage_limitations(
         "Steps that never requested a decision are not covered. This includes work done outside Comity, assets in"
         " audit mode, and ungoverned assets."
     )
-    if has_others:
-        limits.append(
-            "This organization also belongs to other coalitions. Their decisions are not covered, because each"
-            " coalition has its own report."
-        )
     if has_partners:
         limits.append(
             "Decisions that partners make under their own rules or in other coalitions are not covered."

@@ -15,6 +15,7 @@ from comity.node.cli.provenance.report_output import (
     convert_coverage_to_dict,
     format_row_totals,
     print_coverage,
+    print_status_totals,
     print_verdict,
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from comity.node.audit.past_governance import GovernanceHistory
     from comity.node.audit.row_filter import ReportQuery
     from comity.node.audit.row_writing import ReportWriter
+    from comity.node.cli.provenance.other_reports import OtherReport
     from comity.node.store.history import HistoryReader
 
 app = create_command_group()
@@ -137,7 +139,7 @@ def audit(
     from comity.node.audit import report_context
     from comity.node.audit.continuity import open_earlier_report
     from comity.node.audit.row_filter import ReportQuery
-    from comity.protocol.serialization.toml_values import format_utc_timestamp
+    from comity.node.cli.provenance.other_reports import find_other_reports, list_report_options
 
     signing, names = at.load_signing_context(), names or bool(person)
     member, domains, now = (
@@ -146,13 +148,7 @@ def audit(
         report_context.get_report_start_time(),
     )
     with open_earlier_report(after, signing.read_coalition_id(), member) as previous_report:
-        if previous_report is not None and not since:
-            # Overlap by one second, because records from the earlier report's last second may have arrived after it was
-            # written.
-            since = format_utc_timestamp(
-                min(previous_report.audit.question.before, previous_report.audit.made)
-            )
-        begin, end = parse_period(since, until, now)
+        begin, end = parse_period(since or _get_default_since(previous_report), until, now)
         filters = ReportQuery(
             since=begin,
             before=end,
@@ -171,9 +167,21 @@ def audit(
         )
         _require_known_template_and_outcomes(filters)
         writer, verdict = _write_report(at, out, filters, previous_report, with_bundles=not no_bundles)
-    _print_report_summary(out, writer, verdict, as_json=at.as_json)
+    options = list_report_options(filters, asset or (), at.home, with_bundles=not no_bundles)
+    others = find_other_reports(signing, filters, options, out)
+    _print_report_summary(out, writer, verdict, others, as_json=at.as_json)
     if verdict.coverage.missing_count:
         raise typer.Exit(NEGATIVE)
+
+
+def _get_default_since(previous_report: EarlierReport | None) -> str:
+    from comity.protocol.serialization.toml_values import format_utc_timestamp
+
+    if previous_report is None:
+        return ""
+    # Overlap by one second, because records from the earlier report's last second may have arrived after it was
+    # written.
+    return format_utc_timestamp(min(previous_report.audit.question.before, previous_report.audit.made))
 
 
 def _write_report(
@@ -217,19 +225,22 @@ def _write_report(
     return writer, verdict
 
 
-def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_json: bool) -> None:
+def _print_report_summary(
+    out: Path, writer: ReportWriter, verdict: LogVerdict, others: list[OtherReport], *, as_json: bool
+) -> None:
     from comity.node.audit.headline import build_headline
     from comity.node.audit.statement import HTML_FILE
+    from comity.node.cli.provenance.other_reports import print_other_reports
 
-    report, unproved = writer.audit, writer.tally.unproved
+    report, unproved, statuses = writer.audit, writer.tally.unproved, writer.tally.count_by_status()
     headline = build_headline(report, verdict, unproved)
 
     def print_result(console: Console) -> None:
         print_verdict(console, report, verdict, headline)
-        console.print(
-            f"Wrote {out}: {format_row_totals(report.totals)}.",
-            f"To read the report, open {out / HTML_FILE}.",
-        )
+        console.print(f"Wrote {out}: {format_row_totals(report.totals)}.")
+        print_status_totals(console, statuses)
+        print_other_reports(console, others)
+        console.print(f"To read the report, open {out / HTML_FILE}.")
         print_coverage(console, report, verdict)
         if unproved:
             console.print(
@@ -252,8 +263,9 @@ def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, 
         **convert_coverage_to_dict(verdict.coverage),
         **verdict.to_json(),
         "headline": headline.to_json(),
+        "other_coalitions": others,
     }
-    print_output({**value, "totals": report.totals, **findings}, as_json, print_result)
+    print_output({**value, "totals": report.totals, "statuses": statuses, **findings}, as_json, print_result)
 
 
 def _require_known_template_and_outcomes(filters: ReportQuery) -> None:

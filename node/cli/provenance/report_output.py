@@ -31,6 +31,17 @@ def format_row_totals(totals: dict[str, int]) -> str:
     return format_count(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
 
 
+def print_status_totals(out: Console, statuses: dict[str, int] | None) -> None:
+    """Print the number of rows with each status, and the scope of the totals."""
+    if statuses is None:
+        out.print(
+            "This report's format has no statuses, so it doesn't show steps that stopped after the vote."
+        )
+    elif statuses:
+        out.print(f"By status: {', '.join(f'{count} {status}' for status, count in statuses.items())}.")
+    out.print("These totals cover one coalition. Decisions and deliveries in any others are not counted.")
+
+
 def convert_coverage_to_dict(coverage: StoreCoverage) -> dict[str, Any]:
     return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
 

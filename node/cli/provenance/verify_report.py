@@ -37,6 +37,7 @@ from comity.node.cli.provenance.report_output import (
     format_row_totals,
     print_coverage,
     print_membership_changes,
+    print_status_totals,
     print_verdict,
 )
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -192,6 +193,7 @@ def _convert_report_to_dict(checked_report: ReportCheckResult) -> dict[str, Any]
         "rows": sum(audit.totals.values()),
         "rows_unproved": checked_report.unproved_row_count,
         "totals": audit.totals,
+        "statuses": checked_report.statuses,
         "records": checked_report.records,
         "notes": [*checked_report.notes, *filter(None, [checked_report.difference])],
         "votes_rejudged": checked_report.votes_rejudged,
@@ -249,6 +251,7 @@ def _print_verification_details(out: Console, checked_report: ReportCheckResult)
     )
     if checked_report.unproved_row_count:
         out.print("  The remaining rows have no bundle, so they are the node's unconfirmed claims.")
+    print_status_totals(out, checked_report.statuses)
     if checked_report.bundles:
         vote_count = format_count(checked_report.votes_rejudged, "vote")
         out.print(

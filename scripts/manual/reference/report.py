@@ -6,7 +6,7 @@ import ast
 import inspect
 from itertools import pairwise
 
-from comity.node.audit.rows import OUTCOMES, ReportRow
+from comity.node.audit.rows import OUTCOMES, STATUSES, ReportRow
 from comity.node.audit.templates import load_templates
 from manual.markdown import escape_prose, format_table
 
@@ -38,6 +38,9 @@ def page() -> str:
         format_table(
             ("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]
         ),
+        "## Statuses",
+        "For retries, rollbacks, and other special cases, see [Audit](../audit.md#find-blocked-and-failed-steps).",
+        format_table(("`status`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in STATUSES.items()]),
         "## Templates",
         escape_prose(TEMPLATES_INTRODUCTION),
         format_table(("`--template`", "Law or guidance", "Applicability"), laws),
