@@ -1,4 +1,4 @@
-"""Verify an audit report of forms 4 to 7 by docs/spec/report.md, without the product's code."""
+"""Verify an audit report of forms 4 to 8 by docs/spec/report.md, without the product's code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from reader_records import Record, need, valid
 
 UNCHECKED = (
     "report.html, the policies' JSON, and whether the statement lists further files",
-    "all columns but at, outcome, asset, member, purpose, decision, answer, versions and votes",
+    (
+        "all columns but at, outcome, asset, member, purpose, decision, answer, versions, votes,"
+        " and a decision's status and stops"
+    ),
     "whether rows are missing under a filter",
     "proofs of two histories, the operator's note of a copied store, and the votes' judgements",
 )
@@ -36,6 +39,7 @@ COPIES = {
     ("deleted", "withdrawn"): "deleted",
 }
 ANSWERS = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
+STOPS = ("blocked", "failed", "discarded")
 FORMULA = re.compile('((?:^|[;,\t\r\n])[\\s"]*)(?=[-=+@\uff1d\uff0b\uff0d\uff20])')
 Map = dict[str, Any]
 Records = dict[bytes, Record]
@@ -128,6 +132,54 @@ def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator
             yield row | {"purpose": version.header["governance"]["purpose"]}
 
 
+def read_stop_outputs(header: Map, body: Map) -> set[int]:
+    """Return the class indexes in a well-formed stop, or an empty set for any other record (execution.md 3.2)."""
+    values = body.get("parameters", {})
+    shape = header["kind"], body.get("claim"), header.get("outcome"), len(header.get("subject", []))
+    if shape != ("observation", "step_stopped", "observed", 1) or values.get("status") not in STOPS:
+        return set()
+    ranges = [text.split("-") for text in values["outputs"].split(" ")]
+    return {index for ends in ranges for index in range(int(ends[0]), int(ends[-1]) + 1)}
+
+
+def derive_status(
+    intent: Record,
+    index: int,
+    decision: Record,
+    about: list[Record],
+    made: list[Record],
+    *,
+    is_replaced: bool,
+) -> Map:
+    """Return the status and stops of a decision's row (section 4.1)."""
+    stops = {
+        r.id.hex(): r.body["parameters"]
+        for r in about
+        if decision.kind == "permit"
+        and (r.header.get("subject"), r.header.get("authority"))
+        == ([decision.id], decision.header["authority"])
+        and index in read_stop_outputs(r.header, r.body)
+    }
+    group, run = intent.body["classes"][index], intent.body["run"]
+    ranges = [r for c in decision.body.get("claims", []) if c["index"] == index for r in c["extent"]["items"]]
+    permitted = {
+        item.get("partition", "") for first, last in ranges for item in group["items"][first : last + 1]
+    }
+    has_version = any(r.body["permit"] == decision.id for r in made)
+    rules = [
+        ("adopted", has_version and (run["orchestrator"], run.get("step")) == ("comity", "adopt")),
+        ("written", has_version and permitted <= {r.body.get("partition", "") for r in made}),
+        ("partly written", has_version),
+        ("blocked", not permitted),
+        *((name, any(stop["status"] == name for stop in stops.values())) for name in STOPS),
+        ("", group["asset"].split("/")[1] == "_extracts"),
+        ("discarded", is_replaced or intent.header["realm"] == "preview/dry_run"),
+    ]
+    causes = {cause for stop in stops.values() for cause in stop.get("causes", "").split()}
+    status = next((name for name, applies in rules if applies), "never reported")
+    return {"status": status, "stops": sorted(stops), "stop_causes": sorted(causes)}
+
+
 def class_rows(
     intent: Record, index: int, about: list[Record], records: Records, statement: Map
 ) -> list[Map]:
@@ -150,8 +202,16 @@ def class_rows(
         votes = modes([records[i] for i in body["votes"]])
         unclaimed = "refuse" if any(vote.endswith(": refuse") for vote in votes) else "defer"
         mode = next((c["mode"] for c in body.get("claims", []) if c["index"] == index), unclaimed)
-        if versions or newest[body["ask"]] is decision:
-            rows.append(new_row(mode, body["t"], decision=decision.id.hex(), versions=versions, votes=votes))
+        is_replaced = member == statement["member"] and decision is not decisions[-1]
+        status = (
+            derive_status(intent, index, decision, about, made, is_replaced=is_replaced)
+            if statement["v"] >= 8
+            else {}
+        )
+        if versions or status.get("stops") or newest[body["ask"]] is decision:
+            rows.append(
+                new_row(mode, body["t"], decision=decision.id.hex(), versions=versions, votes=votes, **status)
+            )
     decline = None
     for answer in related:
         outcome = ANSWERS.get((answer.body.get("claim", ""), answer.header.get("outcome", "")))
@@ -182,7 +242,7 @@ class Report:
         self.roots, self.digest = read_roots(files["roots.toml"]), sha(files["statement.json"])
         need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
-        need(statement["v"] in {4, 5, 6, 7} and statement["claim"] == "audit", "the form is unknown")
+        need(statement["v"] in {4, 5, 6, 7, 8} and statement["claim"] == "audit", "the form is unknown")
         self.member, self.log, question = statement["member"], statement["log"], statement["question"]
         self.since, self.before = question["since"], question["before"]
         self.complete = self.log["headers"] is not None and not any(question[name] for name in FILTERS)
@@ -335,6 +395,7 @@ class Report:
         warning = "This row is unverified because it has no bundle."
         warning = warning if self.statement["v"] >= 7 else "No bundle proves this row."
         for row in self.rows:
+            need(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
             groups.setdefault(row["record"], []).append(row)
             need(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
         need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
@@ -386,6 +447,12 @@ class Report:
         )
         versions = {version for row in self.rows if row["decision"] for version in row["versions"]}
         taken_back = {entry for row in self.rows for entry in row["taken_back"]}
+        stops = {stop for row in self.rows for stop in row.get("stops", [])}
+        signers = {
+            self.ids[p].hex(): h["authority"]
+            for p, h in self.headers.items()
+            if (h["kind"], h["member"]) == ("permit", self.member)
+        }
         permits = [(h.get("subject"), h["at"]) for h in self.headers.values() if h["kind"] == "permit"]
         for place, header in own.items():
             name, kind, outcome = self.ids[place].hex(), header["kind"], header.get("outcome", "")
@@ -409,6 +476,13 @@ class Report:
                     shown = subject not in records or name in answers
                 elif claim in COPIES and name not in records:
                     shown = self.gap = COPIES[claim] in WRITERS_ONLY
+                elif (
+                    self.statement["v"] >= 8
+                    and name not in stops
+                    and read_stop_outputs(header, decode(bodies[place]))
+                ):
+                    self.gap |= subject not in signers
+                    shown = subject not in signers or signers[subject] != header.get("authority")
             need(shown, f"no row shows the {kind} {name}")
 
     def check_continues(self, earlier: Report) -> None:
@@ -498,6 +572,7 @@ class Report:
         whole = self.is_covered() and not lacking and bool(self.files[f"log/{len(self.trees)}.checkpoint"])
         result = {"status": 0, "form": self.statement["v"], "totals": self.statement["totals"]}
         result |= {"rows_unproved": unproved, "continues": True if earlier else None}
+        result |= {"statuses": Counter(row["status"] for row in self.rows if row.get("status"))}
         result |= {"enforced": enforced, "whole": whole, "unchecked": UNCHECKED}
         result |= self.witnesses({public_key(witness)} if witness else set())
         return result if enforced and whole else result | {"tone": "warning"}

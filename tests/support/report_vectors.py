@@ -20,13 +20,19 @@ from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
+from status_scenario import create_status_report, write_report_without_stops
 from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, REFUSAL_FILTER
 from study_coalitions import wait_until_truthy
 from two_day_reports import create_two_day_reports
 
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors"
-VECTORS_BY_FORMAT = {5: VECTORS / "reports", 6: VECTORS / "reports-6", 7: VECTORS / "reports-7"}
+VECTORS_BY_FORMAT = {
+    5: VECTORS / "reports",
+    6: VECTORS / "reports-6",
+    7: VECTORS / "reports-7",
+    8: VECTORS / "reports-8",
+}
 
 
 def list_phrases(form: int) -> list[str]:
@@ -62,6 +68,8 @@ def verify_vector(folder, vector):
         return {"status": run.status}
     headline = {name: value for name, value in run.json["headline"].items() if name != "reasons"}
     facts = {name: run.json[name] for name in ("form", "totals", "rows_unproved", "continues")}
+    if run.json["statuses"] is not None:
+        facts["statuses"] = run.json["statuses"]
     return {"status": 0, **facts, **headline, "unwitnessed": run.json["log"]["unwitnessed"]}
 
 
@@ -168,10 +176,21 @@ def _generate_month_reports(place):
     yield "unsigned", "a file is changed without a new signature", refusals, {}
 
 
+def _generate_status_reports(place):
+    node, report = trio.run(create_status_report, place)
+    yield "statuses", "every status, stops, and a declared recipient", report, {}
+    edited = tamper_and_resign_report(
+        report, node, "decisions.jsonl", '"status":"failed"', '"status":"written"'
+    )
+    yield "status", "a status in all files", resign_report(edited, node, with_page=True), {}
+    hidden = write_report_without_stops(node, place / "hidden")
+    yield "stops", "stops are left out of the rows and bundles", hidden, {}
+
+
 def write_vectors(out):
     out.mkdir()
     vectors = []
-    for reports in (_generate_two_day_reports, _generate_month_reports):
+    for reports in (_generate_two_day_reports, _generate_month_reports, _generate_status_reports):
         with create_short_temp_dir() as place, capture_logs():
             for name, change, folder, options in reports(place):
                 shutil.make_archive(str(out / name), "zip", folder)

@@ -20,6 +20,7 @@ LIVE_MODULES = re.compile(
 """The modules to reword. The strings in `audit.html_report` are markup, and those in `catalog` include keys."""
 PROSE = re.compile(r"[A-Za-z]{2,}[,.:]? [A-Za-z]+|^[,;]? [a-z]+ ")
 NOT_PROSE = re.compile(r"[\\\[=]|\b(SELECT|FROM|WHERE|CREATE|INSERT|DELETE|PRAGMA)\b")
+STATUS_CODES = ("partly written", "never reported")
 read_code = SourceFileLoader.get_code
 
 
@@ -28,7 +29,9 @@ def reword_code(loader: SourceFileLoader, name: str) -> CodeType | None:
         return read_code(loader, name)
     module = ast.parse(loader.get_data(loader.path))
     for node in ast.walk(module):
-        is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+        is_text = (
+            isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value not in STATUS_CODES
+        )
         if is_text and PROSE.search(node.value) and not NOT_PROSE.search(node.value):
             node.value = f"{MARKER} {node.value}"
     return compile(module, loader.path, "exec", dont_inherit=True)

@@ -99,6 +99,7 @@ async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
             ("restrict", ["name"], 0),
             ("refuse", [], 0),
         ]
+        assert [row["status"] for row in decided] == ["discarded", "written", "discarded", "blocked"]
         assert [len(row["approved_by"]) for row in decided] == [0, 1, 0, 0]
         declined, approved = (row for row in rows if row["answer"])
         assert (declined["outcome"], approved["outcome"]) == ("declined", "approved")

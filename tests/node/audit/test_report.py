@@ -69,6 +69,13 @@ async def test_report_lists_every_outcome_and_third_party_can_verify_it(place: P
             ("released", "restrict"),
         ]
         rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in read_decision_rows(folder)}
+        assert {(row["outcome"], row["status"]) for row in read_decision_rows(folder)} == {
+            *((outcome, "written") for outcome in ("execute", "restrict", "copied")),
+            *((outcome, "blocked") for outcome in ("refuse", "defer", "declined")),
+            *((outcome, "") for outcome in ("approved", "copy_approved")),
+            ("withdrawn", "discarded"),
+            ("voted", "never reported"),
+        }
         part = rows["released", "restrict"]
         assert part["columns_withheld"] == ["inst", "age", "meal_cal"]
         assert (part["inputs"], part["input_classes"]) == ([f"{NORTH}/patients"], ["health"])

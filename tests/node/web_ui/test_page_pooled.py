@@ -179,7 +179,8 @@ def test_commands_do_not_report_padded_sizes_or_false_failures(study, notificati
     untrue = (" 0 rows", "1,048,576", "1048576", "sensor", "failed", "discarded", "agent")
     assert [(words, output) for output in outputs for words in untrue if words in output] == []
 
-    north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
+    summary = north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
+    assert [(other["name"], other["problem"]) for other in summary["other_coalitions"]] == [("study", "")]
     run_comity("verify", tmp_path / "report")
     rows = list(map(json.loads, (tmp_path / "report" / JSONL_FILE).read_text().splitlines()))
     assert {row["rows_made"] for row in rows if row["versions"]} == {None}

@@ -1,0 +1,109 @@
+"""Runs steps that end in every status of an audit report row, for report tests and vectors."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from api_calls import build_step_request, run_solo_node, submit_step
+from audit_scenario import run_cli
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest, StepResponse
+from comity.node.core.service import CoalitionService
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.bodies.stops import STOP_CLAIM, Stop, StopStatus
+from command_line import run_comity
+from in_process_nodes import InProcessNode, create_signing_context
+from memory_coalition import build_policy_body
+
+VENDOR = "=Mail <b>Vendor</b>"
+POLICY = build_policy_body(
+    assets=(*build_policy_body().assets, AssetRule("*/export/**", "outgoing", declared_recipient=VENDOR))
+)
+
+
+class StepRunner:
+    def __init__(self, node: InProcessNode, service: CoalitionService) -> None:
+        self.node, self.service = node, service
+
+    async def submit(self, *names: str, **changes: Any) -> StepResponse:
+        outputs = [OutputSpec(*name.split("@"), media_type="text/csv") for name in names]
+        return await submit_step(self.node, build_step_request(outputs[0].asset, outputs=outputs, **changes))
+
+    async def write(self, step: StepResponse, asset: str, partition: str = "", run: str = "") -> None:
+        start = await self.node.call_api(
+            lambda client: client.start_output(StartRequest(step.intent, asset, partition, run))
+        )
+        request = MaterializationRequest(
+            step.intent, start.start, asset, "ab" * 32, 1, "text/csv", partition, salted=bool(step.salted)
+        )
+        await self.node.call_api(lambda client: client.record_materialization(request))
+
+    async def stop(
+        self, step: StepResponse, asset: str, status: StopStatus, *causes: str, by_node: bool = True
+    ) -> None:
+        core = self.service.core
+        identity = core.identity.signing_identity
+        if not by_node:
+            identity = create_signing_context(self.node.home).load_organization_identity(None, core.coalition)
+
+        def sign() -> None:
+            tracked = core.requester.get_tracked_intent(bytes.fromhex(step.intent))
+            assets = [group.asset.partition("/")[2] for group in tracked.intent.body.classes]
+            (parameters,) = Stop(status, causes, frozenset([assets.index(asset)])).to_parameters()
+            body, subject = (
+                Observation(NO_SALT, STOP_CLAIM, parameters=parameters),
+                (tracked.current_permit.id,),
+            )
+            record = identity.create_record(
+                "observation", body, core.clock.now(), subject=subject, outcome="observed"
+            )
+            core.publish([record], set())
+
+        await self.service.call(sign)
+
+
+async def _run_steps(steps: StepRunner) -> None:
+    step = await steps.submit("export/blocked", "export/clean", "forbidden/omitted")
+    await steps.write(step, "export/clean")
+    await steps.stop(step, "export/blocked", "failed")
+    await steps.stop(step, "export/blocked", "blocked", "personal_kept")
+    step = await steps.submit("plain/retried")
+    await steps.stop(step, "plain/retried", "blocked", "content_changed")
+    await steps.write(await steps.submit("plain/retried", run="run-2"), "plain/retried", run="run-2")
+    step = await steps.submit("plain/partial@1", "plain/partial@2")
+    await steps.write(step, "plain/partial", "1")
+    await steps.stop(step, "plain/partial", "failed")
+    for status in ("failed", "discarded"):
+        await steps.stop(await steps.submit(f"plain/{status}"), f"plain/{status}", status)
+    await steps.stop(await steps.submit("plain/silent"), "plain/silent", "blocked", by_node=False)
+    await steps.write(
+        await steps.submit("plain/adopted", orchestrator="comity", step="adopt"), "plain/adopted"
+    )
+
+
+async def create_status_report(place: Path) -> tuple[InProcessNode, Path]:
+    """Run the steps, and return the stopped node and its Article 30 report."""
+    services, initialize = [], CoalitionService.__init__
+
+    def capture_service(service: CoalitionService, *args: Any) -> None:
+        initialize(service, *args)
+        services.append(service)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(CoalitionService, "__init__", capture_service)
+        async with run_solo_node(place, policy=POLICY) as node:
+            await _run_steps(StepRunner(node, services[0]))
+            await run_cli(node, "audit", "--template", "gdpr-30", "--out", place / "statuses")
+            await node.shut_down()
+    return node, place / "statuses"
+
+
+def write_report_without_stops(node: InProcessNode, folder: Path, *options: object) -> Path:
+    """Write the report of a modified program that leaves stops out of its rows and bundles, and conceals that."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("comity.node.audit.row_sources.read_stop", lambda *_: None)
+        patched.setattr("comity.node.audit.missing_rows.parse_stop", lambda _: None)
+        run_comity("audit", "--home", node.home.path, "--out", folder, *options)
+    return folder
