@@ -19,7 +19,6 @@ from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import StoppedStepRow
 from comity.protocol.bodies.execution import Observation, Permit
 from comity.protocol.bodies.stops import Stop, StopStatus, read_stop
-from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
 
 RETAINED_DAYS: Final = 367
@@ -64,7 +63,8 @@ def iter_stopped_steps(core: CoalitionCore, day: int) -> Iterator[StoppedStep]:
 
 def compute_stops_subject(day: int) -> bytes:
     """Compute the key under which the store indexes the signed stops of the permits that were issued on a day."""
-    return sha256(f"comity stops {day}".encode())
+    # A key with the length of a record ID would have to appear in the signed header.
+    return f"stops {day}".encode()
 
 
 def list_permit_stops(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> list[Stop]:

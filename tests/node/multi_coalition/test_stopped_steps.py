@@ -87,6 +87,8 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here,
     decided = get_page(north, "decided")
     assert {status for row in decided["rows"] for status in row["stopped"]} == {"blocked", "failed"}
     assert all((day["stopped"], day["parts"]) == (day["permits"], 0) for day in decided["days"])
+    report = north.comity("audit", "--out", here.place / "report")
+    assert {status for status, count in report["statuses"].items() if count} == {"blocked", "failed"}
 
     advance_clock(monkeypatch, 120)
     restore_node(here, north, back_up_node(north))

@@ -47,6 +47,10 @@ class ClaimOperations(TableOperations):
     def _check_overview(self, name, record, overview):
         """Check that the overview doesn't list a stored column as withheld, if the node may know that it is stored."""
         asset, table = self.files.get_asset(name), STORED_TABLES[name]
+        for row in overview["exports"]:
+            if row["asset"] == f"{OWN}/{asset}" and record and row["recorded"] and row["recorded"]["names"]:
+                unlisted = list_filled_columns(record.rows) - set(row["recorded"]["names"])
+                self.oracle.expect(not unlisted, "a recorded column is not listed", "the overview", row)
         is_in_audit_mode = asset in self.records.known["clinic"].in_audit_mode
         if not is_in_audit_mode and not (record and self.records.has_reason_to_doubt(table, record)):
             return

@@ -874,6 +874,10 @@ class Operations:
         rows = [json.loads(line) for line in (folder / "decisions.jsonl").read_text().splitlines()]
         rows = [row for row in rows if row["outcome"] in ("execute", "restrict")]
         oracle.check_report_matches_tables(rows, coalition)
+        for row in rows:
+            is_stored = row["status"] in ("written", "partly written", "adopted")
+            oracle.expect(is_stored == bool(row["versions"]), "a row has the wrong status", coalition, row)
+            self.done["stop in a report"] += bool(row["stops"])
         by_version = {version: row for row in rows for version in row["versions"]}
         for (where, name), versions in self.made.items():
             if where == coalition:
