@@ -74,6 +74,7 @@ from comity.steps.lifecycle.reading import KeyLookup, decrypt_version, read_veri
 from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_location import NodeLocation, create_node_client, find_configured_node
 from comity.steps.node_access.retrying_client import with_worker_retries
@@ -366,13 +367,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             permitted_step, context, name, written
         )
         if len(written) > 1:
-            # Set these per partition, because each partition's event would otherwise describe all partitions.
-            records = {
-                version.slot.partition: build_summary_metadata([version])
-                | build_record_id_metadata([version])
-                for version in written
-            }
-            add_partition_metadata(context.step_context, context.asset_key, records)
+            _add_metadata_per_partition(context, written)
         context.add_output_metadata(metadata)  # pyright: ignore[reportUnknownMemberType]
 
     @raise_as_dagster_failures()
@@ -611,3 +606,12 @@ def _get_step_context(context: dg.InputContext) -> StepExecutionContext | None:
         return context.step_context
     except DagsterInvariantViolationError:
         return get_current_step()
+
+
+def _add_metadata_per_partition(context: dg.OutputContext, written: Sequence[NewVersion]) -> None:
+    """Give each partition's event its own summary and record ID, instead of those of all partitions."""
+    metadata = {
+        version.slot.partition: build_summary_metadata([version]) | build_record_id_metadata([version])
+        for version in written
+    }
+    add_partition_metadata(context.step_context, context.asset_key, metadata)

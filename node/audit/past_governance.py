@@ -9,7 +9,11 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from comity.attestation.authority.epochs import EpochState, list_non_signers, verify_epoch_chain
+from comity.attestation.authority.epochs import (
+    EpochState,
+    list_epoch_signers,
+    verify_epoch_chain,
+)
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
 from comity.attestation.policy.releases import is_class_within
@@ -128,13 +132,8 @@ class GovernanceHistory:
     def list_epoch_signers(self, number: int) -> tuple[str, ...]:
         """Return the organizations that signed an epoch, including any that it removes from the coalition."""
         if number not in self._signers:
-            record, epochs = (
-                self._chain[number].to_signed_record(),
-                self._chain[max(number - 1, 0) : number + 1],
-            )
-            members = (member for epoch in epochs for member in epoch.body.members)
-            signers = {member.id for member in members if not list_non_signers(record, (member,))}
-            self._signers[number] = tuple(sorted(signers))
+            epochs = (epoch.body for epoch in self._chain[max(number - 1, 0) : number + 1])
+            self._signers[number] = list_epoch_signers(self._chain[number].to_signed_record(), epochs)
         return self._signers[number]
 
     def find_declared_recipient(self, epoch: bytes, asset: str) -> str:

@@ -112,6 +112,8 @@ def _sign_stop(core: CoalitionCore, permit: VerifiedRecord[Permit], stop: Stop) 
         for body in bodies
         if parse_stop(body) not in signed
     ]
+    # Readers ignore a report unless it has the permit's certificate, which the node may have renewed since.
+    records = [record for record in records if record.header.authority == permit.header.authority]
     with core.store.open_batch(durable=True):
         for record in core.admit_records(records, own=True, notify=False).admitted:
             if stop.status != "discarded":
