@@ -41,8 +41,8 @@ export function chart(days, since) {
       el(
         "table",
         {},
-        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "Partly allowed", "Refused", "Blocked or failed"].map((each) => el("th", { scope: "col" }, each)))),
-        el("tbody", {}, busy.map((each) => el("tr", {}, el("th", { scope: "row" }, day(each.at)), ["full", "parts", "refusals", "stopped"].map((name) => el("td", {}, String(each[name])))))),
+        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "Partly allowed", "Refused or stopped"].map((each) => el("th", { scope: "col" }, each)))),
+        el("tbody", {}, busy.map((each) => el("tr", {}, el("th", { scope: "row" }, day(each.at)), ["full", "parts", "below"].map((name) => el("td", {}, String(each[name])))))),
       ),
     ),
   );
