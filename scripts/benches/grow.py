@@ -64,7 +64,7 @@ def run_small_step(client: NodeClient, asset: str, run: str, columns: tuple[str,
         wait_s=DECISION_TIMEOUT_S,
     )
     response = client.submit_step(request)
-    if response.outcome != "execute":
+    if not response.permit:
         raise SystemExit(f"not permitted: {response.causes}")
     lifecycle = StepLifecycle(RetryingClient(client, DECISION_TIMEOUT_S), request, response)
     lifecycle.start(response.outputs, has_read=False)
