@@ -135,7 +135,7 @@ routes = create_role_routes("bridge")
 @routes.post("/steps", StepResponse)
 async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
-    note_stop, assets = partial(note_stopped_step, at.core, "check", body.run), list[str]()
+    note_stop, assets = partial(note_stopped_step, at.core, "check", body.run, body.step), list[str]()
     try:
         # A worker can't add entries about the assets outside its scope.
         await at.authorize_request(body)

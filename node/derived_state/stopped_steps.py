@@ -13,8 +13,10 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import RefusalRequest
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import StoppedStepRow
 from comity.protocol.bodies.execution import Observation, Permit
@@ -43,12 +45,13 @@ class StopKind(msgspec.Struct, frozen=True):
 
 
 class StoppedStep(msgspec.Struct, frozen=True):
-    """One day's stops of one kind, with the time and intent of the latest, and the latest runs, newest first."""
+    """One day's stops of one kind, with the time, step, and intent of the latest, and the latest runs, newest first."""
 
     kind: StopKind
     at: int
     count: int = 1
     runs: tuple[str, ...] = ()
+    step: str = ""
     intent: str = ""
 
 
@@ -75,9 +78,9 @@ def list_permit_stops(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> li
     return [stop for stop in stops if stop is not None]
 
 
-def iter_blocks_before_restart(core: CoalitionCore, since: int) -> Iterator[tuple[int, RefusalRequest]]:
-    """Yield the blocked steps whose messages the node lost when it last stopped, with their times, newest first."""
-    last_day = core.clock.started // DAY_S
+def iter_stops_without_message(core: CoalitionCore, since: int = 0) -> Iterator[tuple[int, RefusalRequest]]:
+    """Yield the time and a report of each listed stop whose message the node never had or has lost, newest first."""
+    last_day, runs_with_message = core.clock.now() // DAY_S, {report.run for _, report in core.refusals}
     days = range(last_day, max(since // DAY_S - 1, last_day - RETAINED_DAYS), -1)
     entries = (
         entry
@@ -85,9 +88,10 @@ def iter_blocks_before_restart(core: CoalitionCore, since: int) -> Iterator[tupl
         for entry in sorted(iter_stopped_steps(core.coalitions.first, day), key=lambda entry: -entry.at)
     )
     for entry in islice(entries, SEARCHED_ENTRIES_MAX):
-        kind = entry.kind
-        if kind.status == "blocked" and kind.stage in ("check", "step") and entry.at < core.clock.started:
-            message = (
-                f"Comity blocked this step ({', '.join(kind.codes)}). The run's log has the full message."
-            )
-            yield entry.at, RefusalRequest(entry.runs[0], "", list(kind.assets), message, list(kind.codes))
+        kind, run = entry.kind, entry.runs[0]
+        is_earlier_block = (kind.stage, kind.status) == ("step", "blocked") and entry.at < core.clock.started
+        if (kind.stage == "check" or is_earlier_block) and run not in runs_with_message:
+            names = format_truncated_list([format_local_asset_name(core, asset) for asset in kind.assets])
+            codes = ", ".join(kind.codes)
+            message = f"Comity stopped {names or 'the step'} ({codes}). The run's log has the full message."
+            yield entry.at, RefusalRequest(run, entry.step, list(kind.assets), message, list(kind.codes))

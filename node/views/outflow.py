@@ -18,8 +18,8 @@ from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_f
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import RecordRow
 from comity.node.views.uses import iter_record_batches, list_copy_approvers, may_have_read_inputs
-from comity.node.views.version_disclosures import Disclosure, DisclosureReader, find_record_row
-from comity.protocol.bodies.execution import Intent, Observation, Start
+from comity.node.views.version_disclosures import Contents, Disclosure, DisclosureReader, find_record_row
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.pooling.records import (
@@ -120,8 +120,7 @@ def _find_candidates(
     if row.kind == "actuation":
         if not is_own or not reader.is_first_export_record(core, row):
             return set()
-        export = reader.read(core, row)
-        return {(Egress(EgressPath(export.asset, "export", ""), export), "")}
+        return {(egress, "") for egress in (yield from _describe_export(core, row, reader))}
     if (intent := row.read_body(Intent)) is None:
         return set()
     if is_own:
@@ -135,6 +134,26 @@ def _find_candidates(
         if not is_site_response_asset(asset := disclosures[version].asset):
             uses.add((Egress(EgressPath(asset, "use", row.member), disclosures[version]), ""))
     return uses
+
+
+def _describe_export(
+    core: CoalitionCore, row: RecordRow, reader: DisclosureReader
+) -> Generator[None, None, set[Egress]]:
+    """Describe an export's version. If it lists no columns, as for an upload step, describe each of its inputs."""
+    export, version = reader.read(core, row), row.read_body(MaterializationRecord)
+    own, contents = export.contents, set[Contents]()
+    for number, input_id in enumerate(
+        version.inputs if version and not (own.columns or own.is_adopted) else ()
+    ):
+        source = reader.read(core, find_record_row(core, input_id))
+        recipients = own.declared_recipients or source.contents.declared_recipients
+        contents.add(
+            source.contents._replace(read_from=source.asset, declared_recipients=recipients, is_adopted=False)
+        )
+        if number % BATCH_SIZE == 0:
+            yield
+    path = EgressPath(export.asset, "export", "")
+    return {Egress(path, export._replace(contents=each)) for each in contents or {own}}
 
 
 def _iter_copies(core: CoalitionCore, row: RecordRow, reader: DisclosureReader) -> Iterator[Egress]:

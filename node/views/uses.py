@@ -484,8 +484,10 @@ class _UsesCollector:
                 " Steps listed these versions as inputs, but the data they actually read cannot be"
                 " verified."
             )
+        # An intent doesn't list the inputs that its own step writes, so it may exist although it is no reader.
+        stored = self._core.store.find_existing_ids(self._results_without_intent)
         removed = max(
-            (at for intent, at in self._results_without_intent.items() if intent not in self._requests),
+            (at for intent, at in self._results_without_intent.items() if intent not in stored),
             default=0,
         )
         if removed >= max(1, self._period.since):

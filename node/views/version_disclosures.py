@@ -46,6 +46,8 @@ class Contents(NamedTuple):
     data_classes: frozenset[str] = frozenset()
     declared_recipients: frozenset[str] = frozenset()
     is_adopted: bool = False
+    read_from: str = ""
+    """For a step that recorded no table, such as an upload, the input that these contents describe."""
 
 
 class Authorization(NamedTuple):

@@ -57,7 +57,7 @@ from comity.node.derived_state.record_lookup import (
 )
 from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
-from comity.node.derived_state.stopped_steps import iter_blocks_before_restart
+from comity.node.derived_state.stopped_steps import iter_stops_without_message
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
@@ -486,7 +486,8 @@ def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     if held_entry is not None:
         # The run may be waiting for another run's intents.
         intents |= {bytes.fromhex(step.intent) for step in held_entry.steps if step.intent}
-    if intents or held_entry is not None or any(report.run == name for _, report in core.refusals):
+    reports = chain(core.refusals, iter_stops_without_message(core))
+    if intents or held_entry is not None or any(report.run == name for _, report in reports):
         return WhySubject("run", name, _load_sorted_intents(core, intents), held_run=held_entry)
     if len(name) < ID_DIGITS_MIN:
         return None
@@ -974,7 +975,7 @@ def _list_recent_refusals(
     """
     refusals = [
         (at, report)
-        for at, report in (*reversed(core.refusals), *iter_blocks_before_restart(core, since))
+        for at, report in (*reversed(core.refusals), *iter_stops_without_message(core, since))
         if (at > since or (at == since and is_copy_refusal(report))) and concerns(report)
     ]
     return [

@@ -29,11 +29,12 @@ def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dic
         if (governance := coalition.record_set.get_governance()) is not None:
             classes |= classify_columns(governance, asset, contents.columns)
     names, classed = list(map(unescape_column_name, contents.columns)), group_by_column(classes)
+    labeled = {name for name, _ in (*classes, *contents.replaced)}
     return {
         "classes": sorted(contents.data_classes),
         "classed": classed,
         "replaced": group_by_column(contents.replaced),
-        "guessed": [name for name in list_possibly_personal_columns(asset, names) if name not in classed],
+        "guessed": [name for name in list_possibly_personal_columns(asset, names) if name not in labeled],
         "columns": len(names),
     }
 
@@ -49,6 +50,10 @@ def build_egress_rows(
     groups = defaultdict[tuple[EgressPath, Contents], list[Egress]](list)
     for egress in sorted(found, key=lambda egress: (-found[egress].at, egress.path)):
         groups[egress.path, egress.disclosure.contents].append(egress)
+    copied = {(path.asset, contents) for path, contents in groups if path.how == "copy"}
+    for path, contents in [key for key in groups if key[0].how == "copy"]:
+        # A partner's use adds nothing to the fact that it has a copy.
+        groups.pop((path._replace(how="use"), contents), None)
     listed = set(select_round_robin(list(groups), lambda key: key[0].to, limit))
     describe_authorization, rows = cache(_describe_authorization), list[dict[str, Any]]()
     for path, contents in filter(listed.__contains__, groups):
@@ -65,10 +70,12 @@ def build_egress_rows(
         rows.append(
             {
                 **path._asdict(),
-                **describe_columns(core, path.asset, contents),
+                **describe_columns(core, contents.read_from or path.asset, contents),
                 "at": found[group[0]].at,
                 "declared_recipients": sorted(contents.declared_recipients) if path.how == "export" else [],
                 "is_adopted": contents.is_adopted,
+                "is_copied": (path.asset, contents) in copied,
+                "read_from": contents.read_from,
                 "allowed": allowed,
                 "allowed_count": len(group),
             }

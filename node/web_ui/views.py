@@ -7,7 +7,7 @@ node's worker thread.
 from __future__ import annotations
 
 import base64
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias, cast
 
 from comity.attestation.state_machines.pooling import get_current_pool_tables
@@ -37,7 +37,12 @@ from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
-from comity.protocol.serialization.verified import has_body_type, is_decision
+from comity.protocol.serialization.verified import (
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+    is_decision,
+)
 
 Json: TypeAlias = Any
 
@@ -174,9 +179,7 @@ def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
 
 def _list_stop_statuses(core: CoalitionCore, decision: str) -> list[str]:
     permits = core.record_set.get_all([bytes.fromhex(decision)], Permit)
-    return sorted(
-        {stop.status for permit in permits for stop in list_permit_stops(core, permit)} - {"discarded"}
-    )
+    return sorted({stop.status for permit in permits for stop in list_permit_stops(core, permit)})
 
 
 def build_decided_view(core: CoalitionCore) -> Json:
@@ -192,6 +195,13 @@ def build_decided_view(core: CoalitionCore) -> Json:
     } | _get_member_and_time(core)
 
 
+def _iter_intent_stops(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[Json]:
+    for permit in filter_by_body_type(Permit, core.record_set.list_by_subject(intent.id)):
+        for stop in list_permit_stops(core, permit) if permit.member == intent.member else ():
+            assets = {group.asset for index, group in enumerate(intent.body.classes) if index in stop.outputs}
+            yield {"status": stop.status, "codes": stop.causes, "assets": sorted(assets)}
+
+
 def build_explanation_view(core: CoalitionCore, name: str) -> Json:
     """Explain a run, an asset, or any record ID for the web UI, as `comity why` does.
 
@@ -204,6 +214,7 @@ def build_explanation_view(core: CoalitionCore, name: str) -> Json:
         request["intent"] |= (
             _get_requester_kind(core, intent_record.body) if intent_record is not None else {}
         )
+        request["stops"] = list(_iter_intent_stops(core, intent_record)) if intent_record is not None else []
     return explanation | {"codes": describe_codes(explanation)} | _get_member_and_time(core)
 
 

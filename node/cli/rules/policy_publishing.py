@@ -356,7 +356,12 @@ def _print_policy_changes(
 def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
     if change["what"] == "rule":
         return '@mode("restrict")' in str(change["after"] or change["before"])
-    return change["what"] in ("asset", "sentence")
+    if change["what"] == "asset":
+        before, after = (
+            change[side] and change[side].get("declared_recipient") for side in ("before", "after")
+        )
+        return before == after
+    return change["what"] == "sentence"
 
 
 def _print_publish_result(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:

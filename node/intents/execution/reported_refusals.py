@@ -41,7 +41,7 @@ def remember_refusal_in_coalitions(
     """
     if not request.inputs:
         stage = "copy" if is_copy_refusal(request) else "check"
-        note_stopped_step(core, stage, request.run, request.assets, request.codes)
+        note_stopped_step(core, stage, request.run, request.step, request.assets, request.codes)
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]
     responses = [remember_refusal(coalition, request, since) for coalition in releasing or core.coalitions]

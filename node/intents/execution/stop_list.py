@@ -52,6 +52,7 @@ def note_stopped_step(
     core: CoalitionCore,
     stage: Stage,
     run: str,
+    step: str,
     assets: Iterable[str],
     codes: Sequence[str],
     intent: VerifiedRecord[Intent] | None = None,
@@ -76,7 +77,14 @@ def note_stopped_step(
     if run in before.runs:
         return
     runs, slot = (run, *before.runs)[:NAMES_MAX], now // DAY_S % RETAINED_DAYS
-    entry = StoppedStep(kind, now, before.count + 1, runs, intent.id.hex() if intent is not None else "")
+    entry = StoppedStep(
+        kind,
+        now,
+        before.count + 1,
+        runs,
+        step[:NAME_BYTES_MAX],
+        intent.id.hex() if intent is not None else "",
+    )
     with core.store.open_batch():
         if not entries:
             core.store.delete(StoppedStepRow, slot)
@@ -104,7 +112,7 @@ def note_refused_outputs(core: CoalitionCore, response: StepResponse) -> None:
         if output.asset not in waiting:
             by_codes[tuple(cause.code for cause in output.causes)].append(output.asset)
     for codes, assets in by_codes.items():
-        note_stopped_step(core, "vote", intent.body.run.run, assets, codes, intent)
+        note_stopped_step(core, "vote", intent.body.run.run, intent.body.run.step, assets, codes, intent)
 
 
 def note_refused_steps(core: CoalitionCore, request: LaunchRequest, response: LaunchResponse) -> None:
@@ -116,4 +124,4 @@ def note_refused_steps(core: CoalitionCore, request: LaunchRequest, response: La
             note_refused_outputs(core, step)
         elif step.outcome == "refuse":
             assets, codes = (output.asset for output in unit.outputs), [cause.code for cause in step.causes]
-            note_stopped_step(core, "check", request.run, assets, codes)
+            note_stopped_step(core, "check", request.run, unit.step, assets, codes)

@@ -50,7 +50,7 @@ def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) 
                 _sign_stop(coalition, permit, Stop(classify_stop(codes), causes, frozenset(outputs)))
     for codes, (intent, assets) in list(listed.items())[:STOPS_PER_PERMIT_MAX]:
         if classify_stop(codes) != "discarded":
-            note_stopped_step(core, "step", request.run, assets, codes, intent)
+            note_stopped_step(core, "step", request.run, intent.body.run.step, assets, codes, intent)
 
 
 def _iter_unfinished_outputs(

@@ -161,7 +161,7 @@ async function offer() {
 }
 
 coalition.addEventListener("change", () => {
-  history.replaceState(null, "", "/#/waiting");
+  if (route().view !== "report") history.replaceState(null, "", "/#/waiting");
   choose(coalition.value);
 });
 

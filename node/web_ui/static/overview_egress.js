@@ -6,9 +6,9 @@ import { row, subject } from "./sentence.js";
 import { badge } from "./words.js";
 
 const HOW = {
-  export: ({ declared_recipients: declared, is_adopted: isAdopted }) => [
-    declared.length ? [row(declared.map(quoted)), " ", badge("other", "declared in the policy")] : "Not recorded",
-    isAdopted ? "Adopted as an existing export" : "Written as an export",
+  export: ({ declared_recipients: declared, is_adopted: isAdopted, is_copied: isCopied, read_from: readFrom }) => [
+    declared.length ? [row(declared.map(quoted)), " ", badge("other", "declared in the policy")] : isCopied ? "Only the partners in this table are recorded" : "Not recorded",
+    isAdopted ? "Adopted as an existing export" : readFrom ? "An export step that records no table, such as an upload, finished" : "Written as an export",
   ],
   copy: ({ to }) => [to === "*" ? "All partners" : to, "Received a copy"],
   answer: ({ to }) => [to, "Received responses to pooled queries"],
@@ -22,7 +22,7 @@ export function egressSection(data) {
   const cells = (entry, index) => [
     [entry.how === "answer" ? assetName(data, entry.asset) : assetLink(data, entry.asset), el("div", { class: "quiet" }, "most recently ", time(entry.at))],
     HOW[entry.how](entry).map((line) => el("div", {}, line)),
-    personalData(entry, `left-columns-${index}`),
+    personalData(data, entry, `left-columns-${index}`),
     allowedBy(entry, `left-allowed-${index}`),
   ];
   return section(
@@ -30,13 +30,13 @@ export function egressSection(data) {
     "What data left, to whom, and who allowed it?",
     data.unenforced.length ? el("div", { class: "warning" }, badge("marked", "audit mode"), " Exports that were written in audit mode are missing from this list, and nothing was withheld from them. In this period, audit mode was on for ", foldedRow("unenforced", data.unenforced.map((pattern) => assetName(data, pattern)))) : null,
     rows("left", "Shared or exported data", ["Asset", "Recipient", "Personal data", "Allowed by"], data.left.map(cells), data.left_count) || el("p", {}, `Your node has no record of data being shared or exported in the last ${data.days} days.`),
-    el("p", { class: "quiet" }, "An asset has another row if its columns or its recipient changed. A declared recipient is the policy's claim, because Comity doesn't observe that delivery. This list does not include direct access to your data stores, steps that are ungoverned or in audit mode, or uses by partners whose records never reach your node."),
+    el("p", { class: "quiet" }, "An asset has another row if its columns or its recipient changed. A declared recipient is the policy's claim, because Comity doesn't observe that delivery, and an export is listed once it is written. This list does not include direct access to your data stores, steps that are ungoverned or in audit mode, or uses by partners whose records never reach your node."),
   );
 }
 
-function personalData(entry, key) {
+function personalData(data, entry, key) {
   if (entry.how in WITHOUT_COLUMNS) return el("span", { class: "quiet" }, WITHOUT_COLUMNS[entry.how]);
-  return [labeledColumns(key, entry), entry.classes.length ? el("div", { class: "quiet" }, "data class: ", entry.classes.join(", ")) : null];
+  return [entry.read_from && el("div", {}, "Comity didn't see what was sent. The step read ", assetName(data, entry.read_from), ":"), labeledColumns(key, entry), entry.classes.length ? el("div", { class: "quiet" }, "data class: ", entry.classes.join(", ")) : null];
 }
 
 function allowedBy({ allowed: [latest, ...earlier], allowed_count: count }, key) {

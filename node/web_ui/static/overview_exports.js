@@ -21,7 +21,7 @@ export function exportsSection(data) {
     "exports",
     "Which exports exist, and what is in them?",
     rows("exports", "Exports", ["Asset", "Columns as last recorded", "Rules for the next run", "Stored data"], data.exports.map(cells), data.exports_count) || el("p", {}, "Your node knows of no exports. An export appears here once its step has run."),
-    data.exports.length ? el("p", { class: "quiet" }, "Select a column to see where it comes from. A record describes one write, so stored data may have different columns, especially in other partitions. To check, your node's operator runs ", el("code", {}, "comity inspect ASSET"), ".") : null,
+    data.exports.length ? el("p", { class: "quiet" }, "Select a column to see where it comes from. In an export with an allowlist, a column that needs review is withheld if it is not on the list. If it is on the list, it was flagged as PII: it blocks each run in which it is flagged, and is otherwise exported. A record describes one write, so stored data may have different columns, especially in other partitions. To check, your node's operator runs ", el("code", {}, "comity inspect ASSET"), ".") : null,
   );
 }
 

@@ -22,7 +22,11 @@ export function stopsSection(data) {
     "refused",
     "Was anything blocked, or did anything fail?",
     el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "block")}, ${counted(failed, "failure")}, and ${counted(data.refused_count, "request")} refused by vote.`),
-    rows("stopped", "Blocked and failed steps", ["Asset", "What happened", "Why the step stopped"], data.stopped.map((entry, index) => [outputs(data, entry, index), outcome(entry), causes(entry)]), data.stopped_count),
+    Object.entries({ blocked: "Blocked", failed: "Failed" }).map(([status, title]) => {
+      const cells = data.stopped.filter((entry) => entry.status === status).map((entry, index) => [outputs(data, entry, `${status}-${index}`), outcome(entry), causes(entry)]);
+      return cells.length > 0 && [el("h3", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why the step stopped"], cells, cells.length)];
+    }),
+    data.stopped_count > data.stopped.length ? el("p", {}, `Additional rows not shown: ${(data.stopped_count - data.stopped.length).toLocaleString()}.`) : null,
     refusals.length ? el("h3", {}, "Refused by vote") : null,
     list(refusals.slice(0, OPEN_MAX)),
     rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
@@ -31,10 +35,10 @@ export function stopsSection(data) {
   );
 }
 
-function outputs(data, { assets, asset_count: count, intent, realm }, index) {
-  const links = assets.map((asset) => el("a", { href: `#/why/${encodeURIComponent(intent || asset)}` }, assetName(data, asset)));
+function outputs(data, { assets, asset_count: count, intent, run, realm }, key) {
+  const links = assets.map((asset) => el("a", { href: `#/why/${encodeURIComponent(intent || run || asset)}` }, assetName(data, asset)));
   return [
-    links.length ? foldedRow(`stopped-${index}`, links) : "not listed",
+    links.length ? foldedRow(key, links) : "not listed",
     count > assets.length && el("div", { class: "quiet" }, `${count - assets.length} more not shown`),
     realm && realm !== "production" && el("div", { class: "quiet" }, "in ", codeName(realm)),
   ];
@@ -48,6 +52,6 @@ function outcome({ status, stage, count, at, run }) {
 }
 
 function causes({ causes: listed, stage }) {
-  if (!listed.length) return stage === "step" ? "The step ended before it recorded this output, for example because its code raised an error." : "not listed";
+  if (!listed.length) return stage === "step" ? "The step ended before it recorded this output. Its code may have raised an error, or dbt may have skipped the model after an upstream one was blocked." : "not listed";
   return listed.map(({ code, meaning }) => el("div", {}, codeName(code), " ", withCode(meaning)));
 }

@@ -5,6 +5,7 @@ import { chart } from "./chart.js";
 import { columnPath } from "./column_path.js";
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, id, list, time } from "./dom.js";
+import { foldedRow } from "./overview_tables.js";
 import { made, sentence, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
 import { storedDataCard } from "./stored.js";
@@ -33,7 +34,7 @@ export async function decided() {
             {},
             el("a", { href: `#/why/${row.decision}`, id: `d-${row.decision.slice(0, 16)}` }, row.slots.length ? made(row.slots, row.member) : "a request unknown to your node"),
           ),
-          el("p", { class: "who" }, badge(row.outcome), row.stopped.map((status) => [" ", badge("refuse", `${status} after the vote`)]), ` ${row.member}, `, time(row.t)),
+          el("p", { class: "who" }, badge(row.outcome), row.stopped.map((status) => [" ", stopBadge(status)]), ` ${row.member}, `, time(row.t)),
         ),
       ),
       said.older ? el("p", {}, "Older decisions are not listed. To find one, search for the asset on the ", el("a", { href: "#/why", id: "to-why" }, "Why"), " tab.") : null,
@@ -67,7 +68,7 @@ export async function why(name, state, ask) {
       heading("Why"),
       asked,
       said.what === "run" ? el("p", { class: "lead" }, "Run ", codeName(said.name)) : null,
-      said.what === "asset" ? el("p", { class: "lead" }, "Asset ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the latest version known to your node.` : ". Your node has no record of any version of this asset.") : null,
+      said.what === "asset" ? el("p", { class: "lead" }, "Asset ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the latest version known to your node.` : `. Your node has no record of any version of this ${said.partition ? "partition" : "asset"}.`) : null,
       said.column ? el("p", {}, "Without a record, the column ", codeName(said.column), " can't be traced.") : null,
       el(
         "p",
@@ -104,12 +105,21 @@ function stoppedCard(row, reasons, i) {
   );
 }
 
+const stopBadge = (status) => (status === "discarded" ? badge("other", "replaced by a second request") : badge("refuse", `${status} after the vote`));
+
+/** Render a step's signed reports that an attempt stopped. */
+function stopReports({ stops }, key) {
+  const describe = ({ status, codes, assets }, index) => [stopBadge(status), " ", foldedRow(`${key}-${index}`, assets.map(codeName)), codes.length > 0 && [". Cause: ", foldedRow(`${key}-${index}-codes`, codes.map(codeName))]];
+  return stops.length > 0 && [el("h3", {}, "Stopped attempts"), list(stops.map(describe), { class: "stops" }), el("p", { class: "quiet" }, "This is the step's own report, which doesn't prove that nothing was stored. The run's log has the details.")];
+}
+
 /** Say if an output of a request has a start and no result. */
-function unfinished({ work, intent }, reasons) {
+function unfinished({ work, intent, stops }, reasons) {
   const newest = new Map(work.map((row) => [`${row.asset}@${row.last || row.partition}`, row]));
   const last = [...newest.values()].findLast((row) => row.kind === "start");
   if (!last) return null;
   const isStopped = reasons.refused.some((row) => row.run === last.run && row.at >= last.at && `${row.step}.`.startsWith(`${intent.step}.`) && !isOfCopy(row));
+  if (stops.length && !isStopped) return null;
   return el("p", { class: isStopped ? "problem" : "quiet" }, isStopped ? "No result was recorded, because the step was stopped for the reason shown above." : "Your node has no record of a result yet. If the run has finished, check its log for the reason.");
 }
 
@@ -142,6 +152,7 @@ function toldCard(each, said, i) {
     because(asked),
     asked.approvals.length ? [el("h3", {}, "Approvals"), list(asked.approvals.map((row) => approvalRow(row)))] : null,
     each.work.length ? [el("h3", {}, "Results"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
+    stopReports(each, `stops-${i}`),
     unfinished(each, said),
     list((each.written ?? []).filter((row) => row.seen).map((row) => [codeName(row.asset), ": ", row.seen])),
     list((each.written ?? []).filter((row) => row.workload).map((row) => [codeName(row.asset), row.partition ? `@${row.partition}` : "", ": ", row.workload.message])),
@@ -170,7 +181,7 @@ const marks = (rows) => list(rows.map((each) => [badge("marked"), " ", each.mess
 function work(row, said, key) {
   const at = row.partition ? [" partition ", codeName(row.partition), row.last ? [" to ", codeName(row.last)] : null] : null;
   if (row.discarded.some(({ code }) => code === "extract_served")) return ["read for queries but not stored: ", codeName(row.asset), ", ", time(row.at)];
-  const what = row.kind === "start" ? `started, attempt ${row.attempt}: ` : `${words(row.state).toLowerCase()}: `;
+  const what = row.kind === "start" ? `started, attempt ${row.attempt}: ` : `${row.state === "promoted" ? "recorded" : words(row.state).toLowerCase()}: `;
   const discarded = row.discarded.map((each, i) => term(each, said.codes, ["bridge", "cause", "node"], "Discarded:", `${key}-${i}`));
   return [what, codeName(row.asset), at, ", ", time(row.at), discarded, marks(row.marks), row.wrong ? wrong(row.wrong, key) : null];
 }

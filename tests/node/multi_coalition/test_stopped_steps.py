@@ -50,9 +50,9 @@ def list_signed(member, coalition="home"):
     return sorted((each["status"], each["outputs"], each.get("causes", "")) for each in reports)
 
 
-def get_page(member, route):
+def get_page(member, route, **parameters):
     with WebUiSession(member.comity("page")["link"]) as session:
-        return session.get(route)
+        return session.get(route, **parameters)
 
 
 def list_shown(member):
@@ -98,6 +98,11 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here,
         ("failed", "step", ["broken"], [], 1),
     ]
     assert [each["codes"] for each in north.comity("why", "export")["refused"]] == [["personal_kept"]]
+    for row in get_page(north, "overview")["stopped"]:
+        linked = get_page(north, "why", name=row["intent"] or row["run"])
+        (shown,) = linked["intents"][0]["stops"] if row["intent"] else linked["refused"]
+        assert shown["codes"] == row["codes"]
+        assert all(refusal["step"] for refusal in linked["refused"])
     assert "mail" not in str(execute_sql(NodeDirectory(north.home).store, "SELECT entry FROM stopped_steps"))
 
 
@@ -139,6 +144,24 @@ def test_step_that_the_launch_gate_excludes_without_a_vote_is_listed_once(north)
     for _ in range(2):
         north.bridge.submit_launch(request)
     assert list_shown(north) == [("blocked", "check", ["unwanted"], ["not_wanted"], 1)]
+
+
+def test_upload_shows_the_columns_and_recipient_of_its_input(here, north):
+    entries = {
+        "*/export": 'outgoing\nkeep_personal = ["email"]\nkeep = []\ndeclared_recipient = "Mailer"',
+        "*/upload": "outgoing",
+    }
+    here.change_policy("home", [north], build_policy_toml(entries))
+    north.record_outputs(
+        north.step(
+            [OutputSpec("export", columns=["email"], reads=[]), OutputSpec("upload", reads=["export"])]
+        )
+    )
+    (row,) = (row for row in get_page(north, "overview")["left"] if row["asset"] == f"{NORTH}/upload")
+    assert (row["read_from"], row["declared_recipients"]) == (f"{NORTH}/export", ["Mailer"])
+    assert row["classed"] == {"email": ["personal"]}
+    # The intent doesn't list an input that the same step writes, which must not look like pruning.
+    assert "prune" not in str(get_page(north, "uses", name="export")["unknown"])
 
 
 def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
