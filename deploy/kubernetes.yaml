@@ -24,7 +24,7 @@
 #
 #   After `init`, create the file that allows the node to start:
 #
-#     touch ~/start && sync
+#     sync && touch ~/start
 #
 #   To run other commands, such as `comity coalition invite` or `join`, open a shell with
 #   `kubectl exec -it comity-0 -c node -- bash`. If a command requires the node to be stopped, remove ~/start and run

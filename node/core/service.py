@@ -101,6 +101,8 @@ class CoalitionService:
     def __init__(self, core: CoalitionCore, runner: CallRunner) -> None:
         self.core = core
         self._runner = runner
+        self.call_count = 0
+        """The number of calls so far, from which background work can tell whether the node is busy."""
         self._transport: Transport | None = None
         # Weak references keep an event only while a task waits on it, and a peer's lock only while that peer has
         # requests.
@@ -189,6 +191,7 @@ class CoalitionService:
                 for service in self.list_all_services():
                     service.core.store.sync()
 
+        self.call_count += 1
         try:
             result, outgoing = await self._runner.run(run_and_drain)
         except StoreError as exc:

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import trio
 
-from comity.node.api.context import run_generator_incrementally
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.epoch_proposals import list_proposals
 from comity.node.core.core import CoalitionCore
@@ -37,6 +36,9 @@ ASSETS_PER_SECOND: Final = 100
 """The overview is cached for one second per this many assets or checked partitions, so that open tabs take little of a
 large node's time.
 """
+BUSY_PAUSE_S: Final = 0.05
+"""The pause after the overview has worked for `BUSY_SLICE_S` while the node had other work."""
+BUSY_SLICE_S: Final = 0.005
 
 
 @dataclass(slots=True)
@@ -94,9 +96,7 @@ class OverviewBuilder:
         async with self._lock:
             if requested_at >= period.cached_until:
                 started_at = trio.current_time()
-                period.cached = await run_generator_incrementally(
-                    first, self.compute_overview(first.core, days)
-                )
+                period.cached = await _run_at_low_priority(first, self.compute_overview(first.core, days))
                 period.cached_until = (
                     trio.current_time() + period.lifetime_s if period.lifetime_s else started_at
                 )
@@ -155,6 +155,27 @@ class OverviewBuilder:
             ],
             "audit_mode": first.read_audit_mode().patterns,
         }
+
+
+async def _run_at_low_priority(
+    service: CoalitionService, batches: Iterator[dict[str, Any] | None]
+) -> dict[str, Any]:
+    """Advance a generator until it yields its result, pausing while the node has other work.
+
+    A step makes about ten calls to the worker thread. Without the pauses, each of them would wait for one batch.
+    """
+
+    def count_calls() -> int:
+        return sum(each.call_count for each in service.list_all_services())
+
+    expected, resumed_at = count_calls(), trio.current_time()
+    while (result := await service.call(lambda: next(batches))) is None:
+        expected += 1
+        if count_calls() > expected and trio.current_time() - resumed_at > BUSY_SLICE_S:
+            expected = count_calls()
+            await trio.sleep(BUSY_PAUSE_S)
+            resumed_at = trio.current_time()
+    return result
 
 
 def _summarize_coalition_health(

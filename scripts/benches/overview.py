@@ -86,8 +86,10 @@ def measure(coalition: Coalition, page: Page, rounds: int) -> dict[str, list[flo
     page.set_default_timeout(600_000)
     # The node is busiest while it reads its history for the first overview.
     page.goto(link)
+    began = time.perf_counter()
     while not page.locator("#exports-first").count():
         samples["step_busy"] += islice(steps, 10)
+    samples["overview_first_while_busy"] = [time.perf_counter() - began]
     for name in PAGES:
         cold, *samples[name] = (measure_page(page, link.partition("#")[0], name) for _ in range(1 + rounds))
         samples[f"{name}_first"] = [cold]

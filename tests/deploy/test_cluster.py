@@ -490,7 +490,7 @@ def install_manifest(organization: Organization, manifest: str, tag: str) -> Non
     setup = f"""
         comity init clinic.example --closed --listen 0.0.0.0:4001 --address node.clinic.example:4001 < /dev/null
         printf '[workers]\\nlisten = "0.0.0.0:8411"\\nnames = ["comity.{namespace}.svc"]\\n' >> home/node.toml
-        touch ~/start && sync
+        sync && exec touch ~/start
     """
     if tag == "0.5.0":
         # In that release, `comity init` fails if the user has no name.
