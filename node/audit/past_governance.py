@@ -25,6 +25,12 @@ from comity.node.client.export_schemas import OUTGOING
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    compute_matching_keys,
+    compute_policy_column_key,
+    fold_case,
+)
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import CHAIN_MAX
@@ -58,6 +64,7 @@ class GovernanceHistory:
         self._commits: dict[bytes, StoredRecord] = {}
         self._states: tuple[EpochState, ...] = ()
         self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
+        self._patterns: dict[tuple[bytes, str, tuple[str, ...]], set[str]] = {}
         self._signers: dict[int, tuple[str, ...]] = {}
         self._recipients: dict[tuple[bytes, str], str] = {}
         self._sentences: dict[tuple[object, ...], str] = {}
@@ -78,6 +85,7 @@ class GovernanceHistory:
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
+        self._patterns.clear()
         self._signers.clear()
         self._recipients.clear()
         self._sentences.clear()
@@ -161,6 +169,26 @@ class GovernanceHistory:
                     column_classes.setdefault(column.name, set()).add(column.column_class)
         data_classes, column_classes = self._rules[epoch, asset]
         return data_classes.union(*(column_classes.get(name, ()) for name in columns or column_classes))
+
+    def find_pattern_classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
+        """Return the classes that the `column_classes` settings of an epoch's policies assign to `columns`."""
+        key = (epoch, asset, tuple(columns))
+        if key not in self._patterns:
+            classes = self._patterns[key] = set[str]()
+            for policy in self._list_policies(epoch):
+                if (rule := policy.find_entry(asset)) is None:
+                    continue
+                plain = {fold_case(c.name) for c in rule.list_column_classes() if c.column_class == PLAIN}
+                keys = {
+                    k for name in columns if fold_case(name) not in plain for k in compute_matching_keys(name)
+                }
+                patterns = (*policy.column_classes, *rule.column_classes)
+                classes.update(c.column_class for c in patterns if compute_policy_column_key(c.name) in keys)
+        return self._patterns[key] - {PLAIN}
+
+    def find_version_epoch(self, version: StoredRecord) -> bytes:
+        """Return the ID of the epoch in which a version was permitted, or empty bytes if its permit is unavailable."""
+        return getattr(getattr(self.find(version.body.permit), "body", None), "epoch", b"")
 
     def is_export(self, epoch: bytes, asset: str) -> bool:
         """Check whether any of an epoch's policies marks an asset as exported from its organization."""

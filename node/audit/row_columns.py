@@ -102,11 +102,11 @@ def find_version_classes(history: GovernanceHistory, epoch: bytes, version: Stor
     classes = history.find_asset_classes(epoch, asset, columns) - {PLAIN}
     if state is None:
         return classes
-    entries = (entry for entry in state.column_classes if _has_matching_column(entry, asset, columns))
+    entries = (entry for entry in state.column_classes if has_matching_column(entry, asset, columns))
     return classes.union(state.data_classes, (entry.column_class for entry in entries))
 
 
-def _has_matching_column(entry: ClassifiedColumns, asset: str, columns: Sequence[str]) -> bool:
+def has_matching_column(entry: ClassifiedColumns, asset: str, columns: Sequence[str]) -> bool:
     if not columns or entry.every:
         return True
     if entry.listing is not None and entry.origin != asset:

@@ -83,6 +83,7 @@ def collect_intent_records(
         list[StoredRecord](),
         list[int](),
     )
+    discards: dict[tuple[bytes, str], list[StoredRecord]] = {}
     for record in find_related(intent.id):
         kind, body = record.header.kind, record.body
         if kind == "vote" and body.intent == intent.id:
@@ -96,6 +97,13 @@ def collect_intent_records(
             ]
             needed += (record, *versions, *(r for r in rollbacks if r.header.member == member))
             needed += (r for r in results if read_stop(record, r) is not None)
+            for result in results:
+                if (result.header.kind, result.header.outcome, result.member) == (
+                    "actuation",
+                    "staged",
+                    member,
+                ):
+                    discards.setdefault((record.id, result.body.asset), []).append(result)
         elif kind == "observation" and is_approval_or_decline(record):
             needed += (record, *_find_revocations(record, find_adverse))
     if decision_times:
@@ -108,7 +116,7 @@ def collect_intent_records(
         version.id: select_workload_observations(version, find_related(version.id))
         for version in filter(_is_committed_version, needed)
     }
-    return RowSource(intent, needed, workload_observations=observations)
+    return RowSource(intent, needed, workload_observations=observations, discards=discards)
 
 
 def is_approval_or_decline(observation: StoredRecord) -> bool:

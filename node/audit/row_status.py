@@ -7,14 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.rows import STOP_STATUSES, ReportRow, Strings, format_truncated_list
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.execution import Start
+from comity.protocol.bodies.execution import PartitionGroup, Start
 from comity.protocol.bodies.stops import Stop
 from comity.protocol.decision_inputs.extracts import get_extract_source
+
+LISTED_PARTITIONS_MAX: Final = 12
+"""The maximum number of unwritten partitions listed in a row's text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +29,7 @@ class PermitUse:
         permitted: the partitions that the decision permits. Empty if it doesn't permit the output.
         written: the partitions that have a version under any of the intent's permits.
         stops: the step's reports that it stopped, by record ID.
+        discard: the ID of the record of a result that was staged under the permit and then discarded, if any.
         is_replaced: whether the intent has a later decision, and belongs to the reporting organization. For a partner's
             intent, a missing version doesn't suggest that the permit went unused.
     """
@@ -32,6 +37,7 @@ class PermitUse:
     permitted: frozenset[str]
     written: frozenset[str]
     stops: Mapping[bytes, Stop]
+    discard: bytes | None
     is_adoption: bool
     is_replaced: bool
 
@@ -60,6 +66,8 @@ def _choose_status(row: ReportRow, use: PermitUse, wording: Wording) -> tuple[st
         return "", ""
     if use.is_replaced or row.realm == "preview/dry_run":
         return "discarded", wording("use.replaced" if use.is_replaced else "use.dry_run")
+    if use.discard is not None:
+        return "discarded", wording("use.staged")
     return "never reported", wording("use.unknown")
 
 
@@ -69,6 +77,17 @@ def _describe_stops(use: PermitUse, wording: Wording) -> Iterator[str]:
             codes = tuple(sorted({cause for stop in stops for cause in stop.causes}))
             causes = wording("stop.causes", codes=format_truncated_list(codes, wording)) if codes else ""
             yield wording("stop.attempt", event=wording(f"stop_event.{status}"), causes=causes)
+
+
+def describe_unwritten_partitions(
+    group: PartitionGroup, versions: Sequence[StoredRecord], history: GovernanceHistory
+) -> str:
+    """List the requested partitions that have no version. Keys can identify people, so this requires `--names`."""
+    if not history.names or get_extract_source(group.asset):
+        return ""
+    keys = {item.partition for item in group.items} - {"", *(version.body.partition for version in versions)}
+    listed = format_truncated_list(tuple(sorted(keys)), history.wording, LISTED_PARTITIONS_MAX)
+    return history.wording("use.unwritten", keys=listed) if keys else ""
 
 
 def get_undecided_status(outcome: str, *, has_objection: bool) -> str:

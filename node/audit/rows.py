@@ -60,11 +60,14 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     purpose: str = ""
     """The purpose stated in the request."""
     classes: Strings = ()
-    """The data classes of the output and its columns, including dropped columns."""
+    """The data classes of the output and its columns, including dropped columns. Pseudonymized columns count as
+    `personal`. If the columns are unknown, for example because no version was written, the field lists every class that
+    the permit or votes anticipated. For a copy, dropped columns don't count."""
     inputs: Strings = ()
     """The assets that were read."""
     input_classes: Strings = ()
-    """The data classes of the inputs and their columns."""
+    """The data classes of the inputs and their columns. If an input's columns are unknown, the field lists every class
+    that they could have."""
     owners: Strings = ()
     """The members that own the data."""
     approved_by: Strings = ()
@@ -151,7 +154,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The vouchers that the permit relies on. Each entry gives the recognized coalition and its ID, the asset that its
     data was imported into, and the members that signed the voucher."""
     classes_left: Strings = ()
-    """For copies and export versions, the data classes of the asset and of the columns it actually contains. The
+    """For copies and export versions, the data classes of the asset and of the columns it actually contains.
+    Pseudonymized columns count as `personal`, and an upload has the classes of the exports that it read. The
     records do not show whether anyone fetched an export."""
     workloads: Strings = ()
     """In a decision row, the trusted workloads that committed its versions, according to the writer's node. `text`
@@ -168,7 +172,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     the step's own report, and does not prove that nothing was stored."""
     declared_recipient: str = ""
     """The export's intended recipient according to the policy that applied. This is the policy's claim, not an observed
-    delivery, so it also appears if the export was blocked."""
+    delivery, so it also appears if the export was blocked. A permitted upload that declares no recipient has those of
+    the exports that it read."""
     epoch_drafted_at: str = ""
     """The time at which the policy version in `epoch` was drafted. It took effect after the members had signed it."""
     epoch_signers: Strings = ()

@@ -34,13 +34,23 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.row_classes import (
+    add_pseudonym_class,
+    find_contained_classes,
+    find_dropped_classes,
+    find_input_classes,
+    find_output_classes,
+    has_pseudonyms,
+)
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.row_status import (
     PermitUse,
+    describe_unwritten_partitions,
     get_undecided_status,
     list_writing_runs,
     set_decision_status,
 )
+from comity.node.audit.row_uploads import set_upload_fields
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT, set_workload_fields
 from comity.node.audit.rows import (
     PERMIT_USE_FORMAT,
@@ -64,6 +74,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
 from comity.protocol.bodies.stops import Stop, read_stop
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
+from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
@@ -93,6 +104,8 @@ class RowSource:
         proofs: for each asset, the IDs of the records that prove the problems (such as revocations) shown in its rows.
             `derive_rows` fills this in.
         workload_observations: for each version's ID, the writer's observations of the workload that committed it.
+        discards: the records of staged results that were discarded, by permit ID and asset. One is added to `proofs`
+            only if a status depends on it.
     """
 
     root: StoredRecord
@@ -100,6 +113,9 @@ class RowSource:
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
     workload_observations: dict[bytes, list[StoredRecord]] = field(
         default_factory=dict[bytes, list[StoredRecord]]
+    )
+    discards: dict[tuple[bytes, str], list[StoredRecord]] = field(
+        default_factory=dict[tuple[bytes, str], list[StoredRecord]]
     )
 
     def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
@@ -114,6 +130,11 @@ class RowSource:
         if history.format_version >= STATUS_FORMAT:
             row.status = "written" if row.outcome == "copied" else ""
             row.written_by = list_writing_runs(copied, history)
+            for version in copied:
+                row.classes = sort_unique(
+                    find_contained_classes(history, history.find_version_epoch(version), version)
+                )
+            _append_row_text(row, add_pseudonym_class(row, history, copied))
         supporting_records = [
             self.root,
             *_iter_versions_and_credentials(history, copied),
@@ -191,6 +212,10 @@ def _format_decline_reason(decline: StoredRecord, history: GovernanceHistory) ->
         at=format_utc_timestamp(decline.header.at),
         reason=reason,
     )
+
+
+def _may_have_recipient(row: ReportRow, group: PartitionGroup) -> bool:
+    return not (row.realm.startswith("preview/") or get_extract_source(group.asset))
 
 
 def _collect_classes(
@@ -333,8 +358,12 @@ class IntentRowBuilder:
         versions = self.add_versions(row, results)
         if self._has_status:
             row.written_by = list_writing_runs(versions, self.history)
-            sentences = set_decision_status(
-                row, self._find_permit_use(index, group, decision), self.history.wording
+            use = self._find_permit_use(index, group, decision)
+            sentences = set_decision_status(row, use, self.history.wording)
+            if use.discard is not None and self.history.wording("use.staged") in sentences:
+                self.row_source.proofs.setdefault(row.asset, set()).add(use.discard)
+            sentences.append(
+                describe_unwritten_partitions(group, self.list_materializations(group), self.history)
             )
             # `describe_row` recognizes an offered table by the start of the text, so these sentences can't go first.
             _append_row_text(row, *sentences)
@@ -350,6 +379,8 @@ class IntentRowBuilder:
         self._add_enforcement_text(row, contents)
         if self.history.format_version >= RETURNED_COLUMNS_FORMAT:
             _append_row_text(row, *set_column_fields(row, self.history, decision.body.epoch, versions))
+        if self._has_status:
+            self._refine_classes(row, index, decision, versions)
         if self.history.format_version >= WORKLOADS_FORMAT:
             observations = self.row_source.workload_observations
             _append_row_text(row, *set_workload_fields(row, versions, observations, self.history.wording))
@@ -358,15 +389,48 @@ class IntentRowBuilder:
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
 
+    def _refine_classes(
+        self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]
+    ) -> None:
+        """Replace the classes that an output could have with those of its versions, and fill in an upload's fields."""
+        history, epoch, groups = self.history, decision.body.epoch, self.intent.body.classes
+        group, claim = groups[index], self._claims.get((decision.id, index))
+        if claim is None:
+            return
+        records = map(history.find, group.collect_input_ids().union(*(v.body.inputs for v in versions)))
+        inputs = [record for record in records if record and isinstance(record.body, MaterializationRecord)]
+        classes = find_output_classes(row, history, epoch, versions)
+        classes |= find_dropped_classes(row, history, epoch, group.asset, (*versions, *inputs))
+        if not versions and has_pseudonyms(claim.obligations, group.columns):
+            classes.add(PERSONAL)
+        input_classes = set(row.input_classes)
+        for parent in (i for i in group.parents if i < len(groups)):
+            if written := [record for record in inputs if record.body.asset == groups[parent].asset]:
+                input_classes.update(*(find_input_classes(history, epoch, record) for record in written))
+            elif (parent_claim := self._claims.get((decision.id, parent))) is not None:
+                input_classes |= _collect_classes(history, b"", "", parent_claim.state, ())
+        row.classes, row.input_classes = sort_unique(classes), sort_unique(input_classes)
+        _append_row_text(row, add_pseudonym_class(row, history, versions))
+        has_table = (
+            any(v.body.content.columns for v in versions) if versions else group.columns or not group.listed
+        )
+        if not has_table and _may_have_recipient(row, group) and history.is_export(epoch, group.asset):
+            _append_row_text(row, *set_upload_fields(row, history, inputs))
+
     def _find_permit_use(self, index: int, group: PartitionGroup, decision: StoredRecord) -> PermitUse:
         claim = self._claims.get((decision.id, index))
         ranges = claim.extent.items if claim is not None else ()
+        discards = self.row_source.discards.get((decision.id, group.asset), ())
         return PermitUse(
             permitted=frozenset(
                 item.partition for first, last in ranges for item in group.items[first : last + 1]
             ),
             written=frozenset(version.body.partition for version in self.list_materializations(group)),
             stops=self._stops.get((decision.id, index), {}),
+            discard=min(
+                (r.id for r in discards if group.find_partition_index(r.body.partition) is not None),
+                default=None,
+            ),
             is_adoption=self.intent.body.run.is_adoption,
             is_replaced=self.intent.member == self.history.member and decision is not self.decisions[-1],
         )
@@ -454,6 +518,9 @@ class IntentRowBuilder:
             modes = {vote.body.judgements[index].outcome.mode for vote in votes}
             has_objection = not modes.isdisjoint((OutcomeKind.DEFER, OutcomeKind.REFUSE))
             row.status = get_undecided_status(row.outcome, has_objection=has_objection)
+            _append_row_text(
+                row, describe_unwritten_partitions(group, self.list_materializations(group), self.history)
+            )
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.responses)), at)
         return row
@@ -640,7 +707,7 @@ class IntentRowBuilder:
             return
         row.epoch_drafted_at = format_utc_timestamp(self.history.epochs[epoch].started)
         row.epoch_signers = self.history.list_epoch_signers(row.epoch)
-        if not (row.realm.startswith("preview/") or get_extract_source(group.asset)):
+        if _may_have_recipient(row, group):
             row.declared_recipient = self.history.find_declared_recipient(epoch, group.asset)
 
     def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
@@ -651,6 +718,9 @@ class IntentRowBuilder:
                 names.add(self.history.wording("name.missing_version"))
                 continue
             names.add(record.body.asset)
+            if self._has_status:
+                classes |= find_input_classes(self.history, epoch, record)
+                continue
             columns = record.body.content.columns
             classes |= _collect_classes(
                 self.history, epoch, record.body.asset, record.header.governance, columns
@@ -740,7 +810,7 @@ def build_copy_row(
         rows_made=0 if version is not None else None,
     )
     if version is not None and (state := version.header.governance) is not None:
-        epoch = getattr(getattr(history.find(version.body.permit), "body", None), "epoch", b"")
+        epoch = history.find_version_epoch(version)
         row.asset, row.purpose, row.owners = (
             unescape_asset_names(version.body.asset),
             state.purpose,

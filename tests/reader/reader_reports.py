@@ -166,6 +166,13 @@ def derive_status(
         item.get("partition", "") for first, last in ranges for item in group["items"][first : last + 1]
     }
     has_version = any(r.body["permit"] == decision.id for r in made)
+    is_staged = any(
+        (r.header["member"], r.body["permit"], r.body["asset"])
+        == (intent.header["member"], decision.id, group["asset"])
+        and r.body.get("partition", "") in permitted
+        for r in about
+        if r.header.get("outcome") == "staged"
+    )
     rules = [
         ("adopted", has_version and (run["orchestrator"], run.get("step")) == ("comity", "adopt")),
         ("written", has_version and permitted <= {r.body.get("partition", "") for r in made}),
@@ -173,7 +180,7 @@ def derive_status(
         ("blocked", not permitted),
         *((name, any(stop["status"] == name for stop in stops.values())) for name in STOPS),
         ("", group["asset"].split("/")[1] == "_extracts"),
-        ("discarded", is_replaced or intent.header["realm"] == "preview/dry_run"),
+        ("discarded", is_replaced or is_staged or intent.header["realm"] == "preview/dry_run"),
     ]
     causes = {cause for stop in stops.values() for cause in stop.get("causes", "").split()}
     status = next((name for name, applies in rules if applies), "never reported")

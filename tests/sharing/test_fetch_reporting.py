@@ -29,7 +29,15 @@ from script_clinic import run_source_step
 from sealed_study import EACH_VERSION, MARKER, SEALED_POLICY, UNSEALED_POLICY, build_marked_table
 from shared_study import create_shared_study
 from shifted_clock import ShiftedClock
-from study_coalitions import INSTITUTE, NORTH, SOUTH, back_up_node, build_asset_rule, wait_until_truthy
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow_file
 RELEASE = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
@@ -235,3 +243,13 @@ def test_officer_previews_older_results_and_diffs_from_node_files(here, text):
     path.write_bytes(next((study.north.home / "shared").rglob("3-*")).read_bytes())
     with pytest.raises(AssertionError, match="no readable file"):
         officer("show", older)
+
+
+def test_pseudonymized_copy_is_reported_as_personal_data(here):
+    study = create_shared_study(
+        here, build_policy_toml({"*/released": 'health\npseudonymize = ["name"]', "*/**": "open"})
+    )
+    study.release(1)
+    study.read()
+    (row,), _ = report(study, "personal", "--class", "personal")
+    assert row["classes"] == row["classes_left"] == ["health", "personal"]

@@ -5,10 +5,23 @@ from typing import Any
 
 import pytest
 
-from api_calls import build_step_request, run_solo_node, submit_step
+from api_calls import (
+    PURPOSES_WITH_EXECUTION_MODES,
+    build_step_request,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
 from audit_scenario import run_cli
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client import MaterializationRequest, OutputSpec, StartRequest, StepResponse
+from comity.node.client import (
+    CodedReason,
+    DiscardRequest,
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepResponse,
+)
 from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule
@@ -19,7 +32,8 @@ from memory_coalition import build_policy_body
 
 VENDOR = "=Mail <b>Vendor</b>"
 POLICY = build_policy_body(
-    assets=(*build_policy_body().assets, AssetRule("*/export/**", "outgoing", declared_recipient=VENDOR))
+    assets=(*build_policy_body().assets, AssetRule("*/export/**", "outgoing", declared_recipient=VENDOR)),
+    purposes=PURPOSES_WITH_EXECUTION_MODES,
 )
 
 
@@ -27,8 +41,11 @@ class StepRunner:
     def __init__(self, node: InProcessNode, service: CoalitionService) -> None:
         self.node, self.service = node, service
 
-    async def submit(self, *names: str, **changes: Any) -> StepResponse:
-        outputs = [OutputSpec(*name.split("@"), media_type="text/csv") for name in names]
+    async def submit(self, *names: str, isolates: bool = False, **changes: Any) -> StepResponse:
+        outputs = [
+            OutputSpec(*name.split("@"), media_type="text/csv", reversible=isolates, isolates=isolates)
+            for name in names
+        ]
         return await submit_step(self.node, build_step_request(outputs[0].asset, outputs=outputs, **changes))
 
     async def write(self, step: StepResponse, asset: str, partition: str = "", run: str = "") -> None:
@@ -39,6 +56,20 @@ class StepRunner:
             step.intent, start.start, asset, "ab" * 32, 1, "text/csv", partition, salted=bool(step.salted)
         )
         await self.node.call_api(lambda client: client.record_materialization(request))
+
+    async def discard(self, step: StepResponse, asset: str, cause: str = "staged_bytes_changed") -> None:
+        start = await self.node.call_api(lambda client: client.start_output(StartRequest(step.intent, asset)))
+        request = DiscardRequest(
+            step.intent,
+            start.start,
+            asset,
+            "cd" * 32,
+            1,
+            "text/csv",
+            [CodedReason(cause)],
+            passed=cause == "dry_run",
+        )
+        await self.node.call_api(lambda client: client.record_discard(request))
 
     async def stop(
         self, step: StepResponse, asset: str, status: StopStatus, *causes: str, by_node: bool = True
@@ -67,14 +98,19 @@ class StepRunner:
 async def _run_steps(steps: StepRunner) -> None:
     step = await steps.submit("export/blocked", "export/clean", "forbidden/omitted")
     await steps.write(step, "export/clean")
+    await steps.discard(step, "export/blocked")
     await steps.stop(step, "export/blocked", "failed")
     await steps.stop(step, "export/blocked", "blocked", "personal_kept")
     step = await steps.submit("plain/retried")
     await steps.stop(step, "plain/retried", "blocked", "content_changed")
     await steps.write(await steps.submit("plain/retried", run="run-2"), "plain/retried", run="run-2")
-    step = await steps.submit("plain/partial@1", "plain/partial@2")
+    step = await steps.submit("plain/partial@1", *(f"plain/partial@key{n:02}" for n in range(13)))
     await steps.write(step, "plain/partial", "1")
     await steps.stop(step, "plain/partial", "failed")
+    await steps.discard(await steps.submit("plain/staged"), "plain/staged")
+    credential = await publish_automation_credential(steps.node, realms=("production", "preview/dry_run"))
+    step = await steps.submit("export/dry", isolates=True, credential=credential.id.hex())
+    await steps.discard(step, "export/dry", "dry_run")
     for status in ("failed", "discarded"):
         await steps.stop(await steps.submit(f"plain/{status}"), f"plain/{status}", status)
     await steps.stop(await steps.submit("plain/silent"), "plain/silent", "blocked", by_node=False)

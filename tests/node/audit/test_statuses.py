@@ -48,18 +48,47 @@ def test_rows_show_status_stops_and_writing_run(report):
         ("blocked", "blocked", [], ["personal_kept"], 2),
         ("clean", "written", ["run-1"], [], 0),
         ("discarded", "discarded", [], [], 1),
+        ("dry", "discarded", [], [], 0),
         ("failed", "failed", [], [], 1),
         ("omitted", "blocked", [], [], 0),
         ("partial", "partly written", ["run-1"], [], 1),
         ("retried", "written", ["run-2"], ["content_changed"], 1),
         ("silent", "never reported", [], [], 0),
+        ("staged", "discarded", [], [], 0),
     ]
     assert {(row["run"], *row["epoch_signers"]) for row in rows} == {("run-1", NORTH)}
     assert all("2020" < row["epoch_drafted_at"] <= row["at"] for row in rows)
     assert all(("step's own report" in row["own_word"]) == bool(row["stops"]) for row in rows)
     checked = run_comity("verify", folder, "--require", "enforced,whole", "--json").json
-    assert checked["statuses"] == dict.fromkeys(STATUSES, 1) | {"written": 2, "blocked": 2}
+    assert checked["statuses"] == dict.fromkeys(STATUSES, 1) | {"written": 2, "blocked": 2, "discarded": 3}
     assert not {event["record"] for event in checked["timeline"]} & {i for row in rows for i in row["stops"]}
+
+
+def test_dry_run_is_discarded_and_exports_nothing(report):
+    (row,) = (row for row in read_decision_rows(report[1]) if row["realm"] == "preview/dry_run")
+    assert (row["status"], row["versions"], row["classes_left"], row["declared_recipient"]) == (
+        "discarded",
+        [],
+        [],
+        "",
+    )
+    assert "for a dry run" in row["text"]
+
+
+def test_bundles_include_a_discarded_result_only_if_a_status_depends_on_it(report):
+    assert (report[1] / "bundles/0001.bundle").read_bytes().count(b"\xcd" * 32) == 1
+
+
+def test_unwritten_partitions_are_listed_only_with_names(report, place):
+    node, anonymous = report
+    assert "key00" not in (anonymous / "decisions.jsonl").read_text()
+    run_comity("audit", "--home", node.home.path, "--names", "--out", place / "named")
+    run_comity("verify", place / "named")
+    (text,) = (
+        row["text"] for row in read_decision_rows(place / "named") if "Requested partitions" in row["text"]
+    )
+    assert ": key00, " in text
+    assert "and 1 more" in text.partition("key11")[2]
 
 
 def test_declared_recipient_is_labeled_and_counted_only_for_written_exports(report):
