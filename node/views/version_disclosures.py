@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
 from comity.attestation.evaluation.claims import PermittedPartition, match_permitted_partition
@@ -29,6 +29,7 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
@@ -99,6 +100,7 @@ class DisclosureReader:
     def __init__(self) -> None:
         self._read_decision = lru_cache(CACHED_DECISIONS_MAX)(_read_decision)
         self._compile_epoch = lru_cache(CACHED_DECISIONS_MAX)(_compile_epoch)
+        self._list_allowlisted_classes = cache(_list_allowlisted_classes)
 
     def is_first_export_record(self, core: CoalitionCore, row: RecordRow) -> bool:
         """Check whether a record is an export's version, counting it in only one coalition if several have it."""
@@ -118,6 +120,8 @@ class DisclosureReader:
         if any(is_class_within(name, OUTGOING) for name in header.governance.data_classes):
             return True
         # An allowlist makes an export of an asset in any class.
+        if self._list_allowlisted_classes(core).isdisjoint(header.governance.data_classes):
+            return False
         decision = self._read_decision(core, version.permit)
         governance = self._compile_epoch(core, decision.permit.epoch) if decision else None
         return governance is not None and any(
@@ -179,6 +183,14 @@ def _iter_counterparts(core: CoalitionCore, row: RecordRow) -> Iterator[tuple[Co
             for found in other.store.list_rows_by_subject(compute_slot_subject(other.coalition, *slot)):
                 if (found.kind, found.member) == ("actuation", row.member):
                     yield other, found
+
+
+def _list_allowlisted_classes(core: CoalitionCore) -> set[str]:
+    """Return the data classes of the entries that have an allowlist in any current or past policy."""
+    policies = core.record_set.list_by_type(Policy)
+    return {
+        entry.data_class for policy in policies for entry in policy.body.assets if entry.export is not None
+    }
 
 
 def _compile_epoch(core: CoalitionCore, epoch_id: bytes) -> Governance | None:

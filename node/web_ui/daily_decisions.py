@@ -24,10 +24,10 @@ Json: TypeAlias = Any
 
 CHART_DAYS: Final = 90
 """Number of days in the chart."""
-PERMITS_PER_REQUEST: Final = 5_000
+PERMITS_PER_REQUEST: Final = 3_000
 """After reading this many permits, a request doesn't start another day. The next request continues with the older days.
 """
-READ_BATCH_SIZE: Final = 200
+READ_BATCH_SIZE: Final = 100
 """Number of permits to read before yielding to other work."""
 
 

@@ -20,6 +20,7 @@ import { decided, people, why } from "./views.js";
 import { placeOf, waiting, waitingFor } from "./waiting.js";
 
 const REFRESH_MS = 30_000; // what no event tells: that time passes
+const SLOW_MS = 2_000;
 const AGAIN_MS = 2_000;
 
 const main = document.getElementById("main");
@@ -107,8 +108,9 @@ async function show({ focus = "" } = {}) {
   if (focus) wanted = focus;
   turn += 1;
   const mine = turn;
+  const slow = setTimeout(() => { if (mine === turn && shown === "") say("Loading. Your node may have to read many records first."); }, SLOW_MS);
   try {
-    const view = await load(route());
+    const view = await load(route()).finally(() => clearTimeout(slow));
     await released();
     if (mine !== turn || view === null) return;
     say(late);

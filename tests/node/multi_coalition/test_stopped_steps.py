@@ -148,7 +148,7 @@ def test_step_that_the_launch_gate_excludes_without_a_vote_is_listed_once(north)
 
 def test_upload_shows_the_columns_and_recipient_of_its_input(here, north):
     entries = {
-        "*/export": 'outgoing\nkeep_personal = ["email"]\nkeep = []\ndeclared_recipient = "Mailer"',
+        "*/export": 'vendor\nkeep_personal = ["email"]\nkeep = []\ndeclared_recipient = "Mailer"',
         "*/upload": "outgoing",
     }
     here.change_policy("home", [north], build_policy_toml(entries))
@@ -157,7 +157,8 @@ def test_upload_shows_the_columns_and_recipient_of_its_input(here, north):
             [OutputSpec("export", columns=["email"], reads=[]), OutputSpec("upload", reads=["export"])]
         )
     )
-    (row,) = (row for row in get_page(north, "overview")["left"] if row["asset"] == f"{NORTH}/upload")
+    export, row = sorted(get_page(north, "overview")["left"], key=lambda row: row["asset"])
+    assert (export["how"], export["classes"]) == ("export", ["vendor"])
     assert (row["read_from"], row["declared_recipients"]) == (f"{NORTH}/export", ["Mailer"])
     assert row["classed"] == {"email": ["personal"]}
     # The intent doesn't list an input that the same step writes, which must not look like pruning.

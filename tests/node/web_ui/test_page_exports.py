@@ -100,3 +100,28 @@ async def test_column_is_called_withheld_only_while_nothing_contradicts_the_reco
             await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS))
             == []
         )
+
+
+async def test_large_node_shows_its_previous_overview_while_it_updates(screen, alone, monkeypatch):
+    async def write(asset):
+        await materialize_output(
+            alone, await submit_step(alone, build_step_request(asset, purpose="care")), b"rows"
+        )
+
+    monkeypatch.setattr("comity.node.web_ui.overview.ASSETS_PER_SECOND", 1)
+    await publish_automation_credential(alone)
+    await write("plain/first")
+    await log_in(screen, alone, "reader")
+    await screen.run_in_first_tab(
+        lambda page: (navigate_to(page, "Overview"), page.wait_for_selector("#as-of"))
+    )
+    await write("plain/second")
+
+    def shows_update(page):
+        page.reload()
+        page.wait_for_selector("#as-of")
+        return page.locator("#as-of .badge").count() == 1
+
+    await screen.wait_until(shows_update)
+    await screen.run_in_first_tab(lambda page: page.locator("#assets", has_text="plain/second").wait_for())
+    assert screen.errors == []

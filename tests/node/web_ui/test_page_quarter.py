@@ -1,4 +1,7 @@
-"""Builds a quarter's history, and answers a privacy officer's four questions from the web UI alone."""
+"""Builds a quarter's history, and answers a privacy officer's four questions from the web UI alone.
+
+To save screenshots, set `COMITY_QUARTER_PICTURES` to a directory.
+"""
 
 import os
 import time
@@ -148,7 +151,7 @@ def read_rows(page, section, asset):
 
 
 def capture(page, name):
-    if folder := os.environ.get("COMITY_PICTURES"):
+    if folder := os.environ.get("COMITY_QUARTER_PICTURES"):
         page.screenshot(path=Path(folder) / f"quarter-{name}.png", full_page=True)
 
 
