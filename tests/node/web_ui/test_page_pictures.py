@@ -67,7 +67,8 @@ class Album:
 
 
 def shown_in_page() -> set[str]:
-    return set(re.findall(r"\(pictures/([a-z-]+)\.png\)", PAGE.read_text()))
+    text = PAGE.read_text() + PAGE.with_name("privacy-officer.md").read_text()
+    return set(re.findall(r"\(pictures/([a-z-]+)\.png\)", text))
 
 
 @pytest.fixture
