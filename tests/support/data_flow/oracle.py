@@ -212,7 +212,14 @@ class Oracle:
                 if "personal" in row["classes_left"] and version in self.versions:
                     has_more = self.versions[version] - {"pid", "note", "code", "batch"}
                     is_unseen = "could not see" in row["text"]
-                    self.expect(has_more or is_unseen, "a report says that a withheld class left", place, row)
+                    # Pseudonymized data is still personal data.
+                    has_pseudonyms = any(each.startswith("pseudonym") for each in row["obligations"])
+                    self.expect(
+                        has_more or is_unseen or has_pseudonyms,
+                        "a report says that a withheld class left",
+                        place,
+                        row,
+                    )
 
 
 def format_findings(findings):
