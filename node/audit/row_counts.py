@@ -66,8 +66,8 @@ class RowTally:
             if not outcomes or row.outcome in outcomes:
                 counts[tuple(self._get_group_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
-        is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
-        is_notable = is_notable or row.stops or row.status == "partly written"
+        has_events = row.approved_by or row.declined_by or row.taken_back or row.found_since
+        is_notable = has_events or row.stops or row.status == "partly written"
         candidates = self._display_candidates[row.outcome in _ROUTINE_OUTCOMES and not is_notable]
         if len(candidates) < DISPLAYED_ROWS_MAX:
             candidates.append(row)

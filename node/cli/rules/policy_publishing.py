@@ -360,8 +360,8 @@ def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
         before, after = (
             change[side] and change[side].get("declared_recipient") for side in ("before", "after")
         )
-        return before == after
-    return change["what"] == "sentence"
+        return bool(before == after)
+    return bool(change["what"] == "sentence")
 
 
 def _print_publish_result(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:

@@ -15,6 +15,7 @@ from comity.node.client.step_schemas import InputRead, RefusalRequest, RefusalRe
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import is_copy_refusal
+from comity.node.derived_state.stopped_steps import Stage
 from comity.node.intents.execution.stop_list import note_stopped_step
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.messages.reason_text import describe_cause_with_columns
@@ -40,7 +41,7 @@ def remember_refusal_in_coalitions(
     have both release rules and versions of the asset. If no coalition has both, the refusal is stored in all of them.
     """
     if not request.inputs:
-        stage = "copy" if is_copy_refusal(request) else "check"
+        stage: Stage = "copy" if is_copy_refusal(request) else "check"
         note_stopped_step(core, stage, request.run, request.step, request.assets, request.codes)
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]

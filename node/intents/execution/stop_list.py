@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from comity.node.client import ExplainResponse
 from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.launch_schemas import LaunchRequest, LaunchResponse
 from comity.node.client.step_schemas import StepResponse
@@ -119,7 +120,8 @@ def note_refused_steps(core: CoalitionCore, request: LaunchRequest, response: La
     """List the steps and outputs that the launch gate excludes from a run without a refusal record."""
     if any(step.outcome in ("defer", "held") for step in response.steps):
         return
-    for unit, step in zip((*request.steps, *request.later), (*response.steps, *response.later), strict=False):
+    decisions: list[StepResponse | ExplainResponse] = [*response.steps, *response.later]
+    for unit, step in zip((*request.steps, *request.later), decisions, strict=False):
         if isinstance(step, StepResponse) and step.intent:
             note_refused_outputs(core, step)
         elif step.outcome == "refuse":
