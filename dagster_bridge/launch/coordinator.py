@@ -52,6 +52,7 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     parse_time_tag,
 )
 from comity.node.client import RUNS_PER_REQUEST_MAX, CodedReason, HeldRunStatus, NodeError, RunStatusRequest
+from comity.node.client.node_errors import OUTAGE_CODES
 from comity.node.launching.ticket_tags import build_ticket_tags, is_ticket_tag, read_ticket_from_tags
 from comity.protocol.errors import ConfigError
 
@@ -74,13 +75,6 @@ EQUAL_RUNS_MAX: Final = 64
 """The maximum number of runs with the same intents to search for a run that takes precedence. If there are more, a run
 may discover only when its steps start that the permit has been used.
 """
-_OUTAGE_CODES: Final = (
-    "node_not_running",
-    "node_timeout",
-    "node_unreachable",
-    "starting",
-    "workload_unverified",
-)
 NEVER: Final = -1
 
 STARTING_MAX: Final = 256
@@ -384,7 +378,7 @@ def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
     and `RELAUNCH_DELAY_S_MAX`. It is counted from the run's last request for a decision.
     """
     delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
-    if run.tags.get(REASON_TAG) in _OUTAGE_CODES:
+    if run.tags.get(REASON_TAG) in OUTAGE_CODES:
         # The node is responding again, so there is nothing else to wait for.
         delay = min(delay, OUTAGE_RELAUNCH_DELAY_S_MAX)
     return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay

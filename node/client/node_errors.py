@@ -149,6 +149,14 @@ _ERRORS_BY_STATUS: Final[dict[int, type[NodeError]]] = {
     422: InvalidRequestError,
     503: NoQuorumError,
 }
+OUTAGE_CODES: Final = (
+    "node_not_running",
+    "node_timeout",
+    "node_unreachable",
+    "starting",
+    "workload_unverified",
+)
+"""The error codes that mean that the node can't handle requests at the moment."""
 _PROXY_STATUSES: Final = (404, 408, 429, 502, 503, 504)
 """The statuses with which a proxy reports that it can't reach the node. The node's own errors are always JSON."""
 HINTS: Final[dict[str, str]] = {

@@ -30,6 +30,7 @@ from comity.node.views.column_facts import (
 )
 from comity.node.views.column_origins import find_column_spelling
 from comity.node.views.stored_data import convert_gaps_to_entries, list_partition_warnings
+from comity.node.views.version_disclosures import compile_epoch
 from comity.protocol.bodies.contradictions import VersionSlot, get_version_slot
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import fold_case
@@ -164,10 +165,7 @@ class ColumnTracer:
             return None
         epoch = record_set.epochs.get(permitted.permit.epoch)
         if epoch is not None and epoch.id not in self._governance:
-            is_current = epoch.id == record_set.epoch.id
-            self._governance[epoch.id] = (
-                record_set.get_governance() if is_current else record_set.compile_governance(epoch)
-            )
+            self._governance[epoch.id] = compile_epoch(core, epoch.id)
         return DecidedVersion(core, version, permitted, self._governance.get(permitted.permit.epoch))
 
     def _report_missing(

@@ -99,7 +99,7 @@ class DisclosureReader:
 
     def __init__(self) -> None:
         self._read_decision = lru_cache(CACHED_DECISIONS_MAX)(_read_decision)
-        self._compile_epoch = lru_cache(CACHED_DECISIONS_MAX)(_compile_epoch)
+        self._compile_epoch = lru_cache(CACHED_DECISIONS_MAX)(compile_epoch)
         self._list_allowlisted_classes = cache(_list_allowlisted_classes)
 
     def is_first_export_record(self, core: CoalitionCore, row: RecordRow) -> bool:
@@ -193,7 +193,7 @@ def _list_allowlisted_classes(core: CoalitionCore) -> set[str]:
     }
 
 
-def _compile_epoch(core: CoalitionCore, epoch_id: bytes) -> Governance | None:
+def compile_epoch(core: CoalitionCore, epoch_id: bytes) -> Governance | None:
     """Return an epoch's policies, or the current policies if the epoch is unknown."""
     epoch = core.record_set.epochs.get(epoch_id)
     if epoch is None or epoch is core.record_set.epoch:

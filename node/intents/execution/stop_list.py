@@ -11,6 +11,7 @@ import msgspec
 from comity.node.client import ExplainResponse
 from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.launch_schemas import LaunchRequest, LaunchResponse
+from comity.node.client.node_errors import OUTAGE_CODES
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
@@ -35,9 +36,9 @@ NAMES_MAX: Final = 16
 """The number of assets, of cause codes, and of runs in one entry."""
 ASSET_CHARS_MAX: Final = 1_024
 _FAULT_CODES: Final = frozenset({
-    "answer_invalid", "answer_missing", "busy", "data_unreadable", "device_failed", "file_missing", "file_unusable",
-    "node_error", "node_fault", "node_not_running", "node_timeout", "node_unreachable", "runner_failed", "starting",
-    "config_wrong", "governance_missing", "store_set_back", "transfer_broken", "writer_offline",
+    *OUTAGE_CODES, "answer_invalid", "answer_missing", "busy", "config_wrong", "data_unreadable", "device_failed",
+    "file_missing", "file_unusable", "governance_missing", "node_error", "node_fault", "runner_failed",
+    "store_set_back", "transfer_broken", "writer_offline",
 })  # fmt: skip
 """The causes that mean that a store, node, or partner failed, rather than that a check rejected the step."""
 

@@ -165,6 +165,11 @@ def test_upload_shows_the_columns_and_recipient_of_its_input(here, north):
     assert "prune" not in str(get_page(north, "uses", name="export")["unknown"])
 
 
+def test_outage_of_the_token_issuer_is_a_failure_and_not_a_block(north):
+    north.bridge.report_failure(FailureRequest(north.step("report").intent, "run", ["workload_unverified"]))
+    assert list_signed(north) == [("failed", "0", "workload_unverified")]
+
+
 def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
     def refuse(run, asset):
         north.bridge.report_refusal(RefusalRequest(run, "step", [asset], "message", ["not_a_table"]))
