@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.dbt_models import fetch_step_relations
 from comity.dagster_bridge.gate.hashed_deps import list_uploaded_inputs
 from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
-from comity.dagster_bridge.introspection.dbt_tables import DbtTables, LiveTable, get_manifest_relation
+from comity.dagster_bridge.introspection.dbt_tables import DbtTables
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
@@ -24,7 +23,9 @@ from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.steps.dbt.live_tables import LiveTable, get_manifest_relation
 from comity.steps.dbt.relation_rules import describe_other_relation
+from comity.steps.dbt.step_models import fetch_step_relations
 from comity.steps.enforcement.existing_data import check_provable_obligations, is_restriction_checked
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError

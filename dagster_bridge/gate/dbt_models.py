@@ -1,4 +1,4 @@
-"""Tells a `dagster-dbt` step which models it may build, reads dbt's results, and logs the skipped models.
+"""Finds the dbt models of a `dagster-dbt` step, and logs those that its permit omits.
 
 A `dagster-dbt` step builds many models with one command. dbt chooses their order, so each model's permit is enforced
 inside the dbt process (`comity.steps.dbt`).
@@ -6,23 +6,13 @@ inside the dbt process (`comity.steps.dbt`).
 
 from __future__ import annotations
 
-import secrets
-import shutil
-import sys
-import weakref
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
-from pathlib import Path
-from tempfile import mkdtemp
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import dagster as dg
 
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
-from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
 from comity.dagster_bridge.introspection.internals import (
     StepExecutionContext,
     cache_output_asset_keys,
@@ -30,149 +20,14 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import (
-    CodedReason,
-    NodeError,
-    OmittedOutput,
-    PermittedOutput,
-    SourceManifest,
     StepResponse,
 )
-from comity.node.client.column_schemas import ColumnClassesRequest
-from comity.node.client.permit_values import PermitValues
-from comity.node.client.problems import format_truncated_list
-from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
-from comity.node.client.stored_data_client import fetch_relations
-from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.os_utils.garbage_collection import tune_gc_for_dbt
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
-from comity.steps.lifecycle.errors import StepRefused, translate_node_error
-from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.dbt.step_models import DbtModels, format_skip_reason
 
 SKIPPED_LOGGED_MAX: Final = 50
 """The maximum number of skipped models to list in the run's log, each with its reason. `comity why` lists them all."""
-
-
-class DbtModels:
-    """The dbt models of one Dagster step, with the plan that says which may be built and dbt's build results.
-
-    `ids` maps each asset name to the model's unique ID in dbt.
-    """
-
-    def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
-        self.ids = ids
-        self._earlier_inputs: dict[tuple[str, str], int] = {}
-        self._folder = Path(mkdtemp(prefix="comity-dbt-"))
-        weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
-        self._results = ModelResultsFile(self._folder / "results.jsonl")
-        self._plan = DbtPlan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
-
-    def set_plan(
-        self,
-        outputs: Iterable[PermittedOutput],
-        sources: SourceManifest | None,
-        refused: Iterable[OmittedOutput] = (),
-    ) -> None:
-        """Set the models that dbt may build, and the permit for each.
-
-        One statement builds all partitions of a model, so they share the same permit.
-        """
-        # Pseudonym keys and filter lists are passed only to a command that actually runs.
-        models = {
-            self.ids[AssetName.from_id(output.asset).path]: replace(output, values=None) for output in outputs
-        }
-        stopped = {
-            self.ids[name]: cause
-            for name, cause in _iter_personal_export_refusals(refused)
-            if name in self.ids
-        }
-        left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
-        code = sources or SourceManifest()
-        model_sources = {
-            self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models
-        }
-        self._plan = replace(
-            self._plan,
-            models=models,
-            left_out=left_out,
-            stopped=stopped,
-            sources=replace(code, assets=model_sources),
-        )
-
-    def load_relations(self, step: StepLifecycle, definitions: dg.Definitions | None) -> None:
-        """Add to the plan what the node remembers about the relations that the step may write and read."""
-        defined = {asset.name: asset.id for asset in find_dbt_assets(definitions).values()}
-        read = (spec for spec in step.request.inputs if spec.asset in defined and spec.asset not in self.ids)
-        request = RelationsRequest(
-            list(self.ids), [PartitionName(spec.asset, spec.partition) for spec in read]
-        )
-        known, inputs = fetch_step_relations(step, request), defaultdict[str, list[InputRelation]](list)
-        for recorded in known.inputs:
-            inputs[defined[recorded.asset]].append(recorded)
-        self._plan = replace(
-            self._plan,
-            relations=replace(known, inputs=[]),
-            inputs=inputs,
-            defined_assets=list(defined),
-            is_preview=bool(step.response.apart),
-        )
-
-    def require_full_refresh(self, names: Iterable[str]) -> None:
-        """Make dbt refuse to keep the existing rows of these models, whose records were lost in a restore."""
-        self._plan = replace(self._plan, with_lost_rows=[self.ids[name] for name in names])
-
-    def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
-        """Set a plan without permits, in which dbt builds models unchanged and reports the columns of `exports`."""
-        models = {self.ids[AssetName.from_id(output.asset).path]: output for output in exports}
-        self._plan = replace(self._plan, models=models, in_audit_mode=True)
-
-    def set_guard(self, guard: DbtGuard | None) -> None:
-        """Make dbt run without permits, but refuse to build the models that `guard` identifies as protected."""
-        self._plan = replace(self._plan, in_audit_mode=True, guard=guard)
-
-    def build_governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
-        """Write the plan to a file, and return a command that runs dbt with that plan enforced.
-
-        Each command gets its own plan file, because the dbt process deletes a plan file that contains keys.
-        """
-        path = self._folder / f"plan-{secrets.token_hex(8)}.json"
-        # The bridge also calls this method with no dbt arguments, to find out whether dbt is governed. That command
-        # never runs.
-        write_plan(path, replace(self._plan, values=values if command[1:] else None))
-        return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
-
-    def get_build_result(self, name: str) -> ModelResult | None:
-        """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
-        return self._results.read_latest().get(self.ids[name])
-
-    def cite_read_versions(self, step: StepLifecycle, build_result: ModelResult) -> None:
-        """Replace the step's permit if a model has read other versions of its inputs than the permit lists."""
-        earlier = {(spec.asset, spec.partition): spec.generation for spec in build_result.earlier_inputs}
-        if earlier != self._earlier_inputs:
-            inputs = (recorded for partitions in self._plan.inputs.values() for recorded in partitions)
-            latest = {(recorded.asset, recorded.partition): recorded.generation for recorded in inputs}
-            step.cite_input_versions({slot: latest[slot] for slot in self._earlier_inputs} | earlier)
-            self._earlier_inputs = earlier
-
-    def warn_about_stored_failures(self, step: StepLifecycle, name: str) -> None:
-        """Warn if the tests of a model that was just recorded can copy its classified columns to other tables."""
-        build_result = self.get_build_result(name) if name in self.ids else None
-        if build_result is None or not build_result.failure_tables:
-            return
-        with suppress(NodeError):
-            known = step.client.find_column_classes(ColumnClassesRequest(name, build_result.columns)).classes
-            if columns := [column for column in build_result.columns if known.get(column)]:
-                step.client.warn(
-                    f"{name} has classified columns ({format_truncated_list(columns)}), and its tests store failing"
-                    f" rows in {format_truncated_list(build_result.failure_tables)}. The copies have no record, and no"
-                    " policy applies to them. Turn off store_failures, or restrict access to their schema."
-                )
-
-    def get_refusals(self) -> dict[str, CodedReason]:
-        """Return the cause for each dbt model that was refused because of its permit, keyed by asset name."""
-        results = self._results.read_latest()
-        problems = {name: results[model].problem for name, model in self.ids.items() if model in results}
-        return {name: problem for name, problem in problems.items() if problem is not None}
 
 
 def find_dbt_models(
@@ -195,37 +50,12 @@ def find_dbt_models(
     return DbtModels({get_step_asset_id(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> RelationsResponse:
-    """Look up relations in a step's environment, raising `StepError` if the request fails."""
-    try:
-        return fetch_relations(
-            step.client, replace(request, intent=step.response.intent, realm=step.response.apart)
-        )
-    except NodeError as exc:
-        raise translate_node_error(
-            StepRefused, "Cannot look up the tables of the step's dbt models", exc
-        ) from exc
-
-
-def log_model_warnings(log: dg.DagsterLogManager, name: str, build_result: ModelResult) -> None:
-    """Log a dbt model's warnings, and where its existing rows were moved if they exceeded the permit."""
-    for warning in build_result.warnings:
-        log.warning("Comity: %s", warning)
-    if build_result.set_aside:
-        log.warning(
-            "Comity: The existing rows of %s contained data that its permit does not allow. The original"
-            " rows were moved to %s, and the table now contains only the permitted data.",
-            name,
-            build_result.set_aside,
-        )
-
-
 def log_skipped_models(log: dg.DagsterLogManager, response: StepResponse, names: Sequence[str]) -> None:
     """Log a warning that lists the models that dbt will skip, each with its reason."""
     if not names:
         return
     reasons = {
-        AssetName.from_id(output.asset).path: _format_skip_reason(output) for output in response.left_out
+        AssetName.from_id(output.asset).path: format_skip_reason(output) for output in response.left_out
     }
     lines = [
         f"{name}: {reasons.get(name, 'not included in the permit')}" for name in names[:SKIPPED_LOGGED_MAX]
@@ -237,15 +67,3 @@ def log_skipped_models(log: dg.DagsterLogManager, response: StepResponse, names:
         "\n".join(lines),
         f"\nand {more} more (run `comity why` to list them)" if more else "",
     )
-
-
-def _iter_personal_export_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
-    """Yield the name and cause of each export that was refused because all of its allowlisted columns are personal."""
-    for output in refused:
-        name, causes = AssetName.from_id(output.asset).path, {cause.code: cause for cause in output.causes}
-        if {"personal_kept", "extent_empty"} <= causes.keys():
-            yield name, replace(causes["personal_kept"], message=f"{name}: {_format_skip_reason(output)}")
-
-
-def _format_skip_reason(output: OmittedOutput) -> str:
-    return "\n  - ".join(cause.message or cause.code for cause in (*output.causes, *output.needs))

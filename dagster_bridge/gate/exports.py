@@ -5,12 +5,12 @@ This covers exports whose function returns no table, dbt models, and steps in au
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import dagster as dg
 
@@ -19,7 +19,8 @@ from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import (
     ExportHints,
-    find_dbt_writes,
+    get_dbt_manifest,
+    get_dbt_node,
     suggest_export_in_step,
 )
 from comity.dagster_bridge.introspection.internals import (
@@ -29,7 +30,7 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
-from comity.node.client import NodeClient, PermittedOutput, StepRequest, StepResponse
+from comity.node.client import NodeClient, StepRequest, StepResponse
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import defer_column_reports
 from comity.steps.evidence.direct_writes import find_direct_writes
@@ -42,7 +43,7 @@ from comity.steps.lifecycle.exports import (
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non_table_return
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.gate.dbt_models import DbtModels
+    from comity.steps.dbt.step_models import DbtModels
 
 
 def check_non_tabular_export(
@@ -88,10 +89,14 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
                 under_permit.permitted, suggest_export_in_step(context, key)
             )
             if step.dbt is not None:
-                _warn_about_dbt_writes(
-                    step,
+                from comity.steps.dbt.file_writes import warn_about_dbt_writes
+
+                metadata = get_asset_metadata(context, key)
+                warn_about_dbt_writes(
+                    step.exports,
                     under_permit.permitted,
-                    get_asset_metadata(context, key),
+                    get_dbt_manifest(metadata),
+                    get_dbt_node(metadata),
                     is_unread=key in signs.terminal_assets,
                 )
     if step.dbt is not None:
@@ -106,24 +111,6 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
             step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
         elif not issubclass(producer.infer_value_type(), NON_DATA_TYPES):
             step.exports.warn_about_direct_writes(under_permit.permitted, scan)
-
-
-def _warn_about_dbt_writes(
-    step: GovernedStep, output: PermittedOutput, metadata: Mapping[str, Any], *, is_unread: bool
-) -> None:
-    if output.export is not None:
-        step.exports.warn_about_direct_writes(output, partial(find_dbt_writes, metadata, is_restricted=True))
-    elif step.exports.is_closed:
-        # Downstream models read an external model's file, but not a file that a hook writes.
-        writes = [write for write in find_dbt_writes(metadata) if is_unread or write.call != "external"]
-        step.exports.warn_if_undeclared_export(output, lambda: writes, is_unread=True)
-
-
-def report_model_columns(step: GovernedStep, name: str) -> None:
-    """Report to the node the columns that the dbt process found in an export model's query."""
-    build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
-    if build_result is not None and build_result.returned is not None:
-        step.exports.report_columns(build_result.returned)
 
 
 @dataclass(slots=True)
@@ -156,7 +143,7 @@ class AuditModeStep:
 
     def plan_dbt_reports(self, context: StepExecutionContext) -> DbtModels | None:
         """Return a plan under which dbt reports the columns of the step's exports, or `None` if it builds none."""
-        from comity.dagster_bridge.gate.dbt_models import DbtModels
+        from comity.steps.dbt.step_models import DbtModels
 
         keys = context.assets_def.keys if context.assets_def is not None else ()
         exports = {

@@ -35,7 +35,6 @@ from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY, EngineT
 from comity.dagster_bridge.gate.exports import (
     AuditModeStep,
     check_non_tabular_export,
-    report_model_columns,
     warn_about_direct_writes,
 )
 from comity.dagster_bridge.gate.failures import (
@@ -115,7 +114,7 @@ from comity.steps.node_access.retrying_client import RetryingClient, with_worker
 from comity.steps.project_stores.stored_content import DataLocation
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.gate.dbt_models import DbtModels
+    from comity.steps.dbt.step_models import DbtModels
 
 STEPS_MAX: Final = 1_024
 """The maximum number of steps whose decisions one process caches. An in-process run has a few hundred steps."""
@@ -296,8 +295,8 @@ class Gate:
     def _guard_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Wrap a dbt command that has no permit, to refuse protected models and to report exports in audit mode."""
         from comity.dagster_bridge.gate.dbt_guard import BUILD_COMMANDS, build_dbt_guard
-        from comity.dagster_bridge.gate.dbt_models import DbtModels
         from comity.dagster_bridge.introspection.dbt_executable import is_in_this_environment
+        from comity.steps.dbt.step_models import DbtModels
 
         if BUILD_COMMANDS.isdisjoint(command[1:]):
             return command
@@ -358,12 +357,8 @@ class Gate:
                     self.get_client(), RefusalRequest(run, key, outputs, error.description or "", codes)
                 )
         elif step is not None:
-            for model, problem in problems.items():
-                report_model_columns(step, model)
-                step.exports.report_blocking_personal_columns([problem])
-                report_refusal(
-                    self.get_client(), RefusalRequest(run, key, [model], problem.message, [problem.code])
-                )
+            if step.dbt is not None:
+                step.dbt.report_refusals(step, self.get_client(), key)
             step.annotate_error(error, key, partial(find_withheld_columns, context))
 
     def get_declared_inputs(self, context: StepExecutionContext) -> frozenset[str]:

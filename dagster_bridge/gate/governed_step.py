@@ -82,7 +82,7 @@ from comity.steps.project_stores.stored_content import (
 from comity.steps.storage.interfaces import AssetPartition
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.gate.dbt_models import DbtModels
+    from comity.steps.dbt.step_models import DbtModels
     from comity.steps.lakes.writing import LakeOutput
 
 CONTENT: Final = "comity/content"
@@ -470,7 +470,7 @@ class GovernedStep(StepLifecycle):
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
-            self.dbt.load_relations(self, self.definitions)
+            self.dbt.load_relations(self, self._list_dbt_ids())
             self._describe_view_outputs(context, keys)
             if self.unbound.reads != "allow" and (lost := self._find_lost_writes(context)):
                 self.dbt.require_full_refresh(
@@ -511,6 +511,11 @@ class GovernedStep(StepLifecycle):
             key: prepare_lake_outputs(self, context, name, self.get_output_permit(context, key))
             for name, key in in_stores
         }
+
+    def _list_dbt_ids(self) -> dict[str, str]:
+        from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
+
+        return {asset.name: asset.id for asset in find_dbt_assets(self.definitions).values()}
 
     def _builds_dbt_models(self, context: StepExecutionContext) -> bool:
         return any(DBT_ID in get_asset_metadata(context, key) for _, key in self.get_op_outputs(context))

@@ -1,10 +1,9 @@
-"""Hashes an output that a project's IO manager, dbt, or the function stored, and warns if it can't be hashed."""
+"""Hashes an output that a project's IO manager or the function stored, and warns if it can't be hashed."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import dagster as dg
 
@@ -20,36 +19,15 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
 from comity.protocol.serialization.name_escaping import add_indefinite_article
-from comity.steps.engines.restricting import build_withheld_report
-from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_content import measure_declared_location
-from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, mark_older_rows
+from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion
 from comity.steps.tables.formats import UnhashableError, UnwritableError
-
-if TYPE_CHECKING:
-    from comity.steps.dbt.plan import ModelResult
 
 
 def list_asset_partitions(context: StepExecutionContext, key: dg.AssetKey) -> list[AssetPartition]:
     return [AssetPartition(tuple(key.path), partition) for partition in list_output_partitions(context, key)]
-
-
-class DbtModelOutput(InPlaceOutputWriter):
-    """A dbt model that the dbt process has already restricted, checked, and hashed. `value` is dbt's build result."""
-
-    def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
-        build_result = cast("ModelResult", self.value)
-        self.restricted = build_withheld_report(
-            build_result.columns_withheld, build_result.rows_withheld, self.permitted[0]
-        )
-        return {
-            slot.partition: mark_older_rows(
-                build_result.get_content(slot.partition), has_older_rows=build_result.keeps_rows
-            )
-            for slot in self.slots
-        }
 
 
 class ManagedOutput(SavedOutput):

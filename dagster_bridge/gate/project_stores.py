@@ -24,12 +24,11 @@ from comity.dagster_bridge.gate import engine_outputs
 from comity.dagster_bridge.gate.copy_detection import replace_output_value
 from comity.dagster_bridge.gate.enforceability import build_post_execution_refusal
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
-from comity.dagster_bridge.gate.exports import report_model_columns
 from comity.dagster_bridge.gate.failures import Metadata, raise_as_dagster_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
-from comity.dagster_bridge.gate.managed_output import DbtModelOutput, ManagedOutput, list_asset_partitions
+from comity.dagster_bridge.gate.managed_output import ManagedOutput, list_asset_partitions
 from comity.dagster_bridge.gate.output_metadata import (
     build_materialization_metadata,
     build_summary_metadata,
@@ -443,12 +442,7 @@ def _prepare_directly_written_output(
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
     if step.dbt is not None and build_result is not None:
-        from comity.dagster_bridge.gate.dbt_models import log_model_warnings
-
-        log_model_warnings(context.log, name, build_result)
-        report_model_columns(step, name)
-        step.dbt.cite_read_versions(step, build_result)
-        stored_output = DbtModelOutput(step, list_asset_partitions(context, key), build_result)
+        stored_output = step.dbt.prepare_output(step, list_asset_partitions(context, key), build_result)
     elif step.dbt is not None:
         # Another program, such as dbt Cloud, built the model, so its permit was not enforced.
         under_permit = step.get_output_permit(context, key)

@@ -43,8 +43,7 @@ def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
         return False
     from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
 
-    traced = read_dbt_columns(manifest, str(metadata[DBT_ID]))
-    return traced.is_checked and traced.complete and not traced.has_macros
+    return read_dbt_columns(manifest, str(metadata[DBT_ID])).is_traced
 
 
 def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +12,7 @@ from comity.dagster_bridge.introspection.asset_facts import get_asset_id
 from comity.dagster_bridge.introspection.export_detection import get_dbt_node
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
 from comity.dagster_bridge.introspection.resources import open_resource
+from comity.steps.dbt.live_tables import ModelAsset
 
 _DBT_PROJECT: Final = "dagster_dbt/project"
 
@@ -26,17 +26,11 @@ class DbtSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class DbtAsset:
-    """A model, seed, or snapshot. `name` is its name in requests to the node, and `node` its entry in the manifest."""
+class DbtAsset(ModelAsset):
+    """A model, seed, or snapshot, with its Dagster definition."""
 
-    name: str
-    node: Mapping[str, Any]
     spec: dg.AssetSpec
     definition: dg.AssetsDefinition
-
-    @property
-    def id(self) -> str:
-        return str(self.node["unique_id"])
 
 
 def find_dbt_assets(definitions: dg.Definitions | None) -> dict[dg.AssetKey, DbtAsset]:

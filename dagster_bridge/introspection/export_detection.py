@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import PurePosixPath
 from typing import Any, Final
 
 import dagster as dg
@@ -13,25 +12,18 @@ import dagster as dg
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
-from comity.node.client.export_detection import detect_export, find_remote_io_managers, suggest_export
+from comity.node.client.export_detection import (
+    detect_export,
+    find_remote_io_managers,
+    get_dbt_folder,
+    get_dbt_schema,
+    suggest_export,
+)
 from comity.protocol.serialization.name_escaping import escape_asset_name
-from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _LOCATION_SETTINGS: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
 """Matches the names of IO manager settings that specify where the manager writes."""
-_WRITES_FILE: Final = re.compile(
-    r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
-    r"""|unload(?=\s*\()|export(?=\s+data(?:base\s+['{]|\s+(?:options|with)\b)))""",
-    re.IGNORECASE,
-)
-"""Matches SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be a Jinja
-expression.
-"""
-_COPIES_MODEL: Final = re.compile(
-    r"copy\s*(\(\s*select\s+\*\s+from\s*)?\{\{\s*this\s*\}\}\s*\)?\s*to\b", re.IGNORECASE
-)
-_COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
 
 
 def describe_io_manager(key: str, manager: object) -> list[str]:
@@ -62,54 +54,14 @@ def get_dbt_node(metadata: Mapping[str, Any]) -> Any:
     return get_dbt_manifest(metadata).get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
 
 
-def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
-    return str(get_dbt_node(metadata).get("config", {}).get("schema") or "")
-
-
-def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[DirectWrite]:
-    """Find the ways in which a dbt model writes files: through its materialization, hooks, macros, or Python code.
-
-    Pass `is_restricted=True` if Comity has applied the permit to the model's table. A plain copy of that table to a
-    file then contains no withheld data, so it is ignored.
-    """
-    model = get_dbt_node(metadata)
-    config, path = model.get("config", {}), model.get("original_file_path") or ""
-    texts = [hook.get("sql", "") for hook in config.get("post-hook") or ()]
-    texts += _read_macros(get_dbt_manifest(metadata), model)
-    if is_restricted:
-        texts = [_COPIES_MODEL.sub(" ", text) for text in texts]
-    texts += (hook.get("sql", "") for hook in config.get("pre-hook") or ())
-    calls = {call.upper() for text in texts for call in _WRITES_FILE.findall(_COMMENTS.sub(" ", text))}
-    if config.get("materialized") == "external" and not is_restricted:
-        calls.add("external")
-    writes = [DirectWrite(call, path, 0) for call in sorted(calls)]
-    if model.get("language") == "python":
-        writes += find_writes_in_source(model.get("raw_code") or "", path)
-    return writes
-
-
-def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
-    """Yield the code of the macros that a model or its hooks call, directly or indirectly."""
-    queue: list[str] = list(model.get("depends_on", {}).get("macros", ()))
-    for name in queue:
-        macro = manifest.get("macros", {}).get(name, {})
-        queue.extend(set(macro.get("depends_on", {}).get("macros", ())).difference(queue))
-        yield macro.get("macro_sql", "")
-
-
 def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
     """Return the reason why a step's output asset looks like an export, or `""` if it doesn't.
 
     The guess is based on the asset's key, its Dagster group, and its dbt folder and schema.
     """
     node = context.job_def.asset_layer.asset_graph.get(key)
-    folder, schema = get_dbt_folder(node.metadata), get_dbt_schema(node.metadata)
+    folder, schema = get_dbt_folder(model := get_dbt_node(node.metadata)), get_dbt_schema(model)
     return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
-
-
-def get_dbt_folder(metadata: Mapping[str, Any]) -> str:
-    """Return the directory of a dbt model within its project, or `""` if the asset is not a dbt model."""
-    return "/".join(PurePosixPath(get_dbt_node(metadata).get("original_file_path") or "").parts[:-1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +114,7 @@ def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.As
         signal = detect_export(
             "",
             group=node.group_name or "",
-            folder=get_dbt_folder(node.metadata),
+            folder=get_dbt_folder(get_dbt_node(node.metadata)),
             store=describe_io_manager(manager_key, manager),
             published=is_published(manager, "/".join(key.path)),
         )

@@ -6,10 +6,7 @@
 from __future__ import annotations
 
 import ast
-import csv
-import re
 from collections.abc import Collection, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import dagster as dg
@@ -25,17 +22,20 @@ from comity.dagster_bridge.introspection.column_facts import (
 )
 from comity.dagster_bridge.introspection.export_detection import (
     describe_io_manager,
-    find_dbt_writes,
-    get_dbt_folder,
     get_dbt_manifest,
     get_dbt_node,
-    get_dbt_schema,
     is_published,
 )
 from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
 from comity.dagster_bridge.introspection.return_types import parse_function
-from comity.node.client.export_detection import ProjectAsset
-from comity.node.sql_tracing.selected_columns import find_selected_columns
+from comity.node.client.export_detection import ProjectAsset, get_dbt_folder, get_dbt_schema
+from comity.steps.dbt.discovery import (
+    extract_sql_identifiers,
+    has_no_query,
+    list_declared_columns,
+    list_selected_columns,
+)
+from comity.steps.dbt.file_writes import find_dbt_writes
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 from comity.steps.project_stores.stored_content import DATA
 
@@ -49,10 +49,6 @@ _COLUMN_PRESERVING_METHODS: Final = frozenset(
 )
 """The table methods that return a table with the same columns."""
 _NAME_CHARS_MAX: Final = 64
-_NOT_COLUMNS: Final = re.compile(
-    r"--[^\n]*|/\*.*?\*/|\{#.*?#\}|\b(?:ref|source|config)\s*\([^)]*\)", re.DOTALL
-)
-"""Matches the comments in a dbt model's SQL, and the calls whose arguments are not column names."""
 
 
 def discover_tables(
@@ -68,6 +64,7 @@ def discover_tables(
         code = _scan_code_for_columns(assets)
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
+            model = get_dbt_node(node.metadata)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = assets.resource_defs.get(manager_key, shared_resources.get(manager_key))
             declared, complete = _get_declared_columns(assets, output, node.metadata)
@@ -79,16 +76,16 @@ def discover_tables(
                 path,
                 node.group_name or "",
                 columns,
-                () if columns else sorted({*declared, *(_extract_sql_identifiers(node.metadata) or code[1])}),
+                () if columns else sorted({*declared, *(extract_sql_identifiers(model) or code[1])}),
                 is_published(manager, path),
                 bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
                 describe_io_manager(manager_key, manager),
                 sorted("/".join(parent.path) for parent in node.parent_keys),
-                bool(_extract_sql_identifiers(node.metadata)) or COLUMN_LINEAGE in node.metadata,
+                bool(extract_sql_identifiers(model)) or COLUMN_LINEAGE in node.metadata,
                 _has_no_traceable_table(assets, output, node.metadata),
-                get_dbt_folder(node.metadata),
-                get_dbt_schema(node.metadata),
-                [write.call for write in find_dbt_writes(node.metadata)],
+                get_dbt_folder(model),
+                get_dbt_schema(model),
+                [write.call for write in find_dbt_writes(get_dbt_manifest(node.metadata), model)],
                 has_location=DBT_ID in node.metadata or DATA in node.metadata,
             )
     return [tables[path] for path in sorted(tables)]
@@ -106,13 +103,8 @@ def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -
             continue
         metadata, selected = graph.get(key).metadata, list[str]()
         if model := get_dbt_node(metadata):
-            dialect = get_dbt_manifest(metadata).get("metadata", {}).get("adapter_type") or ""
-            inputs = {ref["name"]: by_model.get(ref["name"], ()) for ref in model.get("refs", ())}
-            selected = find_selected_columns(model.get("raw_code") or "", dialect, inputs)
-            if "*" in selected:
-                selected = list(
-                    dict.fromkeys([*selected, *_extract_schema_columns(metadata.get(COLUMN_SCHEMA))])
-                )
+            documented = _extract_schema_columns(metadata.get(COLUMN_SCHEMA))
+            selected = list_selected_columns(get_dbt_manifest(metadata), model, by_model, documented)
             by_model[model["name"]] = table.columns or selected
         sources = {note.name: note.sources for note in build_column_annotations(metadata)}
         by_name[table.asset] = replace(table, selected=selected, sources=sources)
@@ -128,30 +120,12 @@ def _get_declared_columns(
     """Return the columns that an asset's definition declares, and whether that list is complete."""
     columns = _extract_schema_columns(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
-        # dbt lists only the columns that someone chose to document. Only a model contract lists all of them.
-        node = get_dbt_node(metadata)
-        if node.get("resource_type") == "seed" and (header := _read_seed_columns(node)):
-            return header, True
-        contract: Any = node.get("config", {}).get("contract") or {}
-        return columns, bool(contract.get("enforced"))
+        return list_declared_columns(get_dbt_node(metadata), columns)
     if not columns:
         # A Dagster type for tables, such as those from dagster-pandera, can also declare columns.
         dagster_type: Any = assets.node_def.output_def_named(output).dagster_type
         columns = _extract_schema_columns(*dagster_type.metadata.values())
     return columns, True
-
-
-def _read_seed_columns(seed: Mapping[str, Any]) -> list[str]:
-    """Read a dbt seed's columns from the header line of its file, or return an empty list if it can't be read."""
-    try:
-        with Path(seed["root_path"], seed["original_file_path"]).open(
-            encoding="utf-8-sig", newline=""
-        ) as file:
-            names = next(csv.reader(file, delimiter=seed["config"].get("delimiter") or ","))
-    except (OSError, KeyError, TypeError, ValueError, StopIteration, csv.Error):
-        return []
-    # If a name isn't lowercase, the database decides its case.
-    return names if all(name == name.strip().lower() for name in names) else []
 
 
 def _extract_schema_columns(*metadata: object) -> list[str]:
@@ -173,12 +147,6 @@ def _fetch_latest_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey)
     )
 
 
-def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
-    """Return the identifiers in a dbt model's SQL that could be column names."""
-    code: str = get_dbt_node(metadata).get("raw_code") or ""
-    return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
-
-
 def _has_no_traceable_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
     """Check whether an asset has no table whose columns Comity could trace.
 
@@ -186,8 +154,7 @@ def _has_no_traceable_table(assets: dg.AssetsDefinition, output: str, metadata: 
     returns no table.
     """
     if DBT_ID in metadata:
-        model = get_dbt_node(metadata)
-        return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
+        return has_no_query(get_dbt_node(metadata))
     dagster_type: Any = assets.node_def.output_def_named(output).dagster_type
     if dagster_type.is_nothing or (
         isinstance(dagster_type.typing_type, type) and issubclass(dagster_type.typing_type, NON_DATA_TYPES)

@@ -1,1 +1,1 @@
-"""Reads a project's stored data outside of a run, with the same code for `comity adopt` and `comity inspect`."""
+"""Opens a Dagster project's stored data for `comity adopt` and `comity inspect` (see `steps/stored_data/`)."""

@@ -7,12 +7,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
-from comity.dagster_bridge.stored_data.partitions import (
-    NOT_YET_HASHED,
-    EmptyPartitionError,
-    StoredPartition,
-    require_database_file,
-)
 from comity.node.client import PermittedOutput
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.steps.enforcement.existing_data import require_no_pseudonyms
@@ -27,6 +21,12 @@ from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.reading import is_table_media_type
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.interfaces import FileMissingError, MeasuredVersion
+from comity.steps.stored_data.partitions import (
+    NOT_YET_HASHED,
+    EmptyPartitionError,
+    StoredPartition,
+    require_database_file,
+)
 
 if TYPE_CHECKING:
     pass
@@ -38,6 +38,8 @@ BILLED_DIALECTS: Final = frozenset({"athena", "bigquery", "databricks", "redshif
 @dataclass(kw_only=True)
 class EnginePartition(StoredPartition):
     """A partition of a `comity.Table`, which is hashed and checked inside its database or Spark."""
+
+    keeps_rows = True
 
     table: DeclaredTable
     partition: str

@@ -19,11 +19,6 @@ from comity.dagster_bridge.introspection.project_io_managers import (
     list_context_partitions,
 )
 from comity.dagster_bridge.projects.declared_table import find_missing_duckdb_file
-from comity.dagster_bridge.stored_data.partitions import (
-    EmptyPartitionError,
-    StoredPartition,
-    require_database_file,
-)
 from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.stored_data_schemas import LatestRecord
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
@@ -49,6 +44,11 @@ from comity.steps.project_stores.stored_content import (
     resolve_declared_location,
 )
 from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.stored_data.partitions import (
+    EmptyPartitionError,
+    StoredPartition,
+    require_database_file,
+)
 from comity.steps.tables.formats import UnhashableError, build_unwritable_error
 
 if TYPE_CHECKING:
@@ -189,6 +189,8 @@ class LoadedPartition(_TablePartition):
 @dataclass(kw_only=True)
 class LakePartition(_TablePartition):
     """A partition of a Delta or Iceberg table, which is hashed from its files."""
+
+    keeps_rows = True
 
     lake: LakeSnapshot
     measure_value: Callable[[], tuple[MeasuredVersion, object]]

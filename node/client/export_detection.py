@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final
+from pathlib import PurePosixPath
+from typing import Any, Final
 
 import msgspec
 
@@ -24,6 +25,10 @@ _EXPORT_FOLDER: Final = re.compile(
     r"(^|[^a-z])(extern(al)?|egress|outbox|deliverables?|data[_-]?shar(es?|ing)|reverse-etl)([^a-z]|$)"
 )
 """Words in a folder, group, or schema that affect only proposals and warnings."""
+_THIRD_PARTY: Final = re.compile(
+    r"(^|[^a-z])(partners?|vendors?|agenc(y|ies)|third.?party|public|regulators?|feeds?)([^a-z]|$)"
+)
+"""More words that mark a dbt exposure as a recipient outside the organization."""
 _IMPORT_FOLDER: Final = re.compile(r"(^|[^a-z])(raw|staging|stg|sources?|landing|inbound|imports?)([^a-z]|$)")
 """Keywords that mark incoming data. For example, `raw/external` contains imports rather than exports."""
 _REMOTE_STORE: Final = re.compile(
@@ -50,6 +55,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         sources: the input columns that each column is derived from. An input column is omitted if it has the same name
             as the derived column.
         has_location: whether the asset is a dbt node, or declares where it stores its data.
+        exposures: the dbt exposures that read the asset, each with whether it seems to be outside the organization.
     """
 
     asset: str
@@ -68,6 +74,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
     selected: Sequence[str] = ()
     sources: Mapping[str, Sequence[str]] = {}
     has_location: bool = False
+    exposures: Mapping[str, bool] = {}
 
     @property
     def all_columns(self) -> Sequence[str]:
@@ -84,6 +91,8 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         reason = detect_export(
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
         )
+        if outside := [name for name, is_outside in self.exposures.items() if is_outside]:
+            return reason or f"the dbt exposure {outside[0]} reads it"
         if reason or not is_closed:
             return reason
         return suggest_export(self.asset, group=self.group, folder=folder, schema=self.schema)
@@ -136,3 +145,20 @@ def detect_export(
         candidates[f"its IO manager {store[0]}"] = re.sub(r"([a-z])([A-Z])", r"\1_\2", " ".join(store))
     matches = ((label, _EXPORT_KEYWORDS.search(text.lower())) for label, text in candidates.items())
     return next((f"the word '{match[2]}' in {label}" for label, match in matches if match), "")
+
+
+def get_dbt_folder(model: Mapping[str, Any]) -> str:
+    """Return the directory of a node of dbt's manifest within its project, or `""` if the node is empty."""
+    return "/".join(PurePosixPath(model.get("original_file_path") or "").parts[:-1])
+
+
+def get_dbt_schema(model: Mapping[str, Any]) -> str:
+    return str(model.get("config", {}).get("schema") or "")
+
+
+def is_outside_exposure(exposure: Mapping[str, Any]) -> bool:
+    """Check whether a dbt exposure is an application, or has a name, label, or tag that suggests a third party."""
+    tags: list[str] = [*(exposure.get("tags") or ()), *(exposure.get("config", {}).get("tags") or ())]
+    text = " ".join([exposure["name"], exposure.get("label") or "", *tags]).lower()
+    patterns = (_EXPORT_KEYWORDS, _EXPORT_FOLDER, _THIRD_PARTY)
+    return exposure.get("type") == "application" or any(pattern.search(text) for pattern in patterns)

@@ -3,7 +3,7 @@
 This module also defines the types of:
 
 - The reports that confirm or dispute an asset version.
-- The JSON output of `comity adopt`, which `dagster_bridge/adoption.py` writes.
+- The JSON output of `comity adopt`, which `steps/stored_data/adoption.py` writes.
 - The JSON output of `comity exec`, which `steps/exec/governed_process.py` writes. Like `comity adopt`, this command
   creates versions.
 

@@ -164,6 +164,8 @@ class AssetProposal:
         possible_export_reason = (
             f"its IO manager {table.store[0]} writes to another service" if is_remote else ""
         )
+        if table.exposures and not export_reason:
+            possible_export_reason = f"the dbt exposure {min(table.exposures)} reads it"
         if is_closed and table.file_writes and not export_reason:
             possible_export_reason = f"its dbt model writes a file ({', '.join(table.file_writes)})"
         return cls(

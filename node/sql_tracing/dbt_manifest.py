@@ -191,6 +191,11 @@ class DbtColumns:
     is_checked: bool = True
     has_macros: bool = False
 
+    @property
+    def is_traced(self) -> bool:
+        """Whether the model's SQL shows the sources of all of its columns."""
+        return self.is_checked and self.complete and not self.has_macros
+
 
 def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     """Read the classes and lineage of one table's columns from a dbt manifest.

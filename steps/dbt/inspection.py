@@ -21,6 +21,7 @@ from comity.node.sql_tracing.dbt_support import uses_python
 from comity.protocol.errors import ComityError
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.inspection_messages import RESPONSE_PREFIX, TableRequest, TableResponse
+from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
@@ -43,7 +44,9 @@ def serve_table_requests(adapter: Any, manifest: Any) -> None:
     with nullcontext() if inspector.file else adapter.connection_named(_CONNECTION_NAME):
         for line in sys.stdin.buffer:
             response = inspector.answer(msgspec.json.decode(line, type=TableRequest))
-            sys.stdout.buffer.write(b"\n" + RESPONSE_PREFIX + msgspec.json.encode(response) + b"\n")
+            sys.stdout.buffer.write(
+                b"\n" + RESPONSE_PREFIX + msgspec.json.encode(response, enc_hook=str) + b"\n"
+            )
             sys.stdout.buffer.flush()
 
 
@@ -60,6 +63,8 @@ class _TableInspector:
             profile.keep_open = False
 
     def answer(self, request: TableRequest) -> TableResponse:
+        if request.action == "manifest":
+            return TableResponse(manifest=describe_manifest(self._manifest))
         if (node := copy.copy(self._manifest.nodes.get(request.model))) is None:
             return TableResponse(error=f"The dbt project has no {request.model}. Run `dbt parse`.")
         own = identify_relation(self._adapter, node)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import Relation
@@ -21,9 +21,10 @@ class TableRequest:
 
     The actions are `describe` (list the columns), `hash`, `find_values` (list those of `columns` that aren't empty),
     `check` (against `permitted`), and `measure` (check, and then describe the content as a build would).
+    `manifest` requests the parsed project, and needs no model.
     """
 
-    action: Literal["describe", "hash", "find_values", "check", "measure"]
+    action: Literal["describe", "hash", "find_values", "check", "measure", "manifest"]
     model: str
     relation: Relation | None = None
     permitted: PermittedOutput | None = None
@@ -54,3 +55,4 @@ class TableResponse:
     problem: CodedReason | None = None
     unchecked: list[str] = field(default_factory=list[str])
     content: ModelResult | None = None
+    manifest: dict[str, Any] | None = None

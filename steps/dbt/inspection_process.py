@@ -25,7 +25,7 @@ _PARSE_CACHE: Final = "partial_parse.msgpack"
 class InspectionProcess:
     """A dbt process for one project and target. It runs until `stack` is closed, and writes nothing to the project."""
 
-    def __init__(self, project: Path, options: Sequence[str], stack: ExitStack) -> None:
+    def __init__(self, project: Path, options: Sequence[str], stack: ExitStack, **variables: str) -> None:
         scratch = stack.enter_context(TemporaryDirectory(prefix="comity-dbt-"))
         with suppress(OSError):
             shutil.copy(project / os.environ.get("DBT_TARGET_PATH", "target") / _PARSE_CACHE, scratch)
@@ -48,14 +48,13 @@ class InspectionProcess:
             ),
             *("--log-level-file=none", f"--log-path={scratch}", f"--target-path={scratch}", *options),
         ]
-        environment = {**os.environ, "DAGSTER_DBT_CLI": "true"}
         self._process: Any = subprocess.Popen(  # noqa: S603  # the arguments are the project's own settings
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             cwd=project,
-            env=environment,
+            env=os.environ | variables,
         )
         stack.callback(self._stop)
         self._output, self._is_busy = deque[str](maxlen=ERROR_LINES_MAX), False

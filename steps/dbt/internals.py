@@ -168,6 +168,22 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 
+def describe_manifest(manifest: Any) -> dict[str, Any]:
+    """Return the parts of a parsed project that Comity reads, in the format of `manifest.json`."""
+    metadata = {
+        "adapter_type": manifest.metadata.adapter_type,
+        "project_name": manifest.metadata.project_name,
+    }
+    macros = {
+        name: {"macro_sql": macro.macro_sql, "depends_on": {"macros": macro.depends_on.macros}}
+        for name, macro in manifest.macros.items()
+    }
+    sections = {
+        name: manifest.flat_graph.get(name, {}) for name in ("nodes", "sources", "functions", "exposures")
+    }
+    return {**sections, "metadata": metadata, "macros": macros}
+
+
 def _get_adapter(task: Any) -> Any:
     return import_module("dbt.adapters.factory").get_adapter(task.config)
 

@@ -10,10 +10,11 @@ from __future__ import annotations
 import base64
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from comity.node.client import StepRequest
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
@@ -130,3 +131,17 @@ def select_credential_or_ticket(credential: str, ticket: str) -> tuple[str, str]
     if credential.startswith(PREVIEW_PREFIX):
         return credential, ""
     return ("", ticket) if ticket else (credential, "")
+
+
+def attach_authorization(
+    request: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
+) -> StepRequest:
+    """Return a step's request with the preview, launch ticket, or credential under which the step acts."""
+    if credential and ticket is not None:
+        raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
+    credential, requester = resolve_requester(credential, None, ticket, node)
+    facts = TicketFacts(request.run, request.job, (), (), request.purpose)
+    credential, signed = select_credential_or_ticket(
+        credential, encode_ticket(requester.sign_ticket(facts)) if requester else ""
+    )
+    return replace(request, credential=credential, ticket=signed)

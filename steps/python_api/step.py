@@ -54,10 +54,7 @@ from comity.steps.node_access.asset_names import (
 )
 from comity.steps.node_access.governed_assets import fetch_governed_assets, read_governed_assets
 from comity.steps.node_access.launch_tickets import (
-    TicketFacts,
-    encode_ticket,
-    resolve_requester,
-    select_credential_or_ticket,
+    attach_authorization,
 )
 from comity.steps.node_access.node_location import NodeLocation, create_node_client, resolve_project_node
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -191,7 +188,7 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
         purpose=purpose,
         together=True,
     )
-    request, code = attach_step_source(_attach_authorization(request, credential, ticket, node), code, caller)
+    request, code = attach_step_source(attach_authorization(request, credential, ticket, node), code, caller)
     return _run_governed_block(
         request, code, node, wait_max_s, input_locations, output_locations, is_waived=unbound_reads == "allow"
     )
@@ -672,19 +669,6 @@ def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecyc
         # Look up the response only now, because a second intent may have replaced it.
         with translate_store_errors(kind, what, lifecycle.response):
             raise
-
-
-def _attach_authorization(
-    request: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
-) -> StepRequest:
-    if credential and ticket is not None:
-        raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
-    credential, requester = resolve_requester(credential, None, ticket, node)
-    facts = TicketFacts(request.run, request.job, (), (), request.purpose)
-    credential, signed = select_credential_or_ticket(
-        credential, encode_ticket(requester.sign_ticket(facts)) if requester else ""
-    )
-    return replace(request, credential=credential, ticket=signed)
 
 
 def _describe_export_indicator(location: AssetLocation) -> str:

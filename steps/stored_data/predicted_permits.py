@@ -6,12 +6,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from comity.dagster_bridge.stored_data.project import (
-    SelectedAsset,
-    SelectedPartition,
-    StoredProject,
-)
-from comity.dagster_bridge.stored_data.upstream_classes import add_upstream_classes
 from comity.node.client import PermittedOutput
 from comity.node.client.stored_data_schemas import (
     INSPECTION,
@@ -21,6 +15,12 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.errors import DENIAL_ERRORS
 from comity.steps.lifecycle.exports import StepExports
 from comity.steps.lifecycle.permit_requests import format_reasons
+from comity.steps.stored_data.project import (
+    SelectedAsset,
+    SelectedPartition,
+    StoredProject,
+)
+from comity.steps.stored_data.upstream_classes import add_upstream_classes
 
 
 @dataclass

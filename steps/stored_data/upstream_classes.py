@@ -9,15 +9,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from graphlib import TopologicalSorter
 from typing import TypeAlias
 
-import dagster as dg
-
-from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, get_asset_id_from_graph
-from comity.dagster_bridge.introspection.column_facts import build_column_annotations, is_traced_from_sql
-from comity.dagster_bridge.introspection.internals import AssetGraph
-from comity.dagster_bridge.stored_data.project import SelectedAsset, SelectedPartition, StoredProject
-from comity.node.client import ColumnAnnotationSpec, NodeClient
+from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.decision_inputs.column_classes import (
@@ -28,6 +23,7 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_policy_column_key,
 )
 from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, StoredProject
 
 _ClassesByColumn: TypeAlias = defaultdict[str, set[str]]
 
@@ -46,55 +42,54 @@ class UpstreamClasses:
 
 def add_upstream_classes(
     project: StoredProject, partitions: Iterable[SelectedPartition], *, is_observed: bool = False
-) -> dict[dg.AssetKey, UpstreamClasses]:
+) -> dict[str, UpstreamClasses]:
     """Add the inherited classes to the annotations of the partitions' assets, and return what the trace found.
 
     `is_observed` means that governed steps wrote the data, and so read upstream columns only after they were masked.
     """
     columns, assets, has_new_columns = (
-        defaultdict[dg.AssetKey, set[str]](set),
+        defaultdict[str, set[str]](set),
         set[SelectedAsset](),
-        set[dg.AssetKey](),
+        set[str](),
     )
     for selected in partitions:
         stored, recorded = selected.stored.columns, {name.casefold() for name in selected.record.columns}
         assets.add(selected.asset)
-        columns[selected.asset.key].update(stored)
+        columns[selected.asset.name].update(stored)
         if recorded and any(name.casefold() not in recorded for name in stored):
-            has_new_columns.add(selected.asset.key)
-    traced = _trace_upstream_classes(project.graph, project.client, columns, is_observed=is_observed)
+            has_new_columns.add(selected.asset.name)
+    traced = _trace_upstream_classes(project, columns, is_observed=is_observed)
     for asset in assets:
-        if upstream := traced.get(asset.key):
+        if upstream := traced.get(asset.name):
             asset.notes = upstream.notes
             # Somebody may have added the column by hand, in which case the asset's SQL says nothing about it.
-            if asset.key in has_new_columns and upstream.has_classified_source:
-                traced[asset.key] = replace(upstream, is_untraced=True)
+            if asset.name in has_new_columns and upstream.has_classified_source:
+                traced[asset.name] = replace(upstream, is_untraced=True)
     return traced
 
 
 def _trace_upstream_classes(
-    graph: AssetGraph,
-    client: NodeClient,
-    columns: Mapping[dg.AssetKey, Collection[str]],
+    project: StoredProject,
+    columns: Mapping[str, Collection[str]],
     *,
     is_observed: bool,
-) -> dict[dg.AssetKey, UpstreamClasses]:
+) -> dict[str, UpstreamClasses]:
     """Return the classes of the given assets that have upstream assets, and of those upstream assets.
 
     Args:
         columns: the columns of each asset to adopt. If they are unknown, the collection is empty, and the asset is
             assumed to have all of the classified columns of its sources.
     """
-    passed_on: dict[dg.AssetKey, _ClassesByColumn] = {}
-    result: dict[dg.AssetKey, UpstreamClasses] = {}
-    for key in _list_with_ancestors(graph, [key for key in columns if graph.get(key).parent_keys]):
-        node, known = graph.get(key), set(columns.get(key, ()))
-        notes = {note.name: note for note in build_column_annotations(node.metadata)}
+    passed_on: dict[str, _ClassesByColumn] = {}
+    result: dict[str, UpstreamClasses] = {}
+    for key in _list_with_ancestors(project, [key for key in columns if project.parents[key]]):
+        annotations, is_traced_from_sql = project.read_column_lineage(key)
+        known, notes = set(columns.get(key, ())), {note.name: note for note in annotations}
         declared = set(notes)
-        parents = [parent for parent in node.parent_keys if parent in passed_on]
+        parents = [parent for parent in project.parents[key] if parent in passed_on]
         classes = _inherit_classes([passed_on[parent] for parent in parents], known, notes.values())
         names = sorted(name for name in classes if name in known or not name.startswith(WILDCARD))
-        found = client.find_column_classes(ColumnClassesRequest(get_asset_id_from_graph(graph, key), names))
+        found = project.client.find_column_classes(ColumnClassesRequest(key, names))
         problem = ""
         for name in sorted(classes.keys() - found.plain):
             note = notes.get(name, ColumnAnnotationSpec(name))
@@ -118,22 +113,22 @@ def _trace_upstream_classes(
             passed_on[parent] or result[parent].has_classified_source for parent in parents
         )
         explained = {*declared, *found.plain, *found.assigned}
-        is_traced = is_traced_from_sql(node.metadata) or (bool(known) and known <= explained)
+        is_traced = is_traced_from_sql or (bool(known) and known <= explained)
         result[key] = UpstreamClasses(
             list(notes.values()), has_classified_source, has_classified_source and not is_traced, problem
         )
     return result
 
 
-def _list_with_ancestors(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> list[dg.AssetKey]:
+def _list_with_ancestors(project: StoredProject, keys: Iterable[str]) -> list[str]:
     """List assets and this organization's assets upstream of them, with sources before their readers."""
-    found, pending = set[dg.AssetKey](), list(keys)
+    found, pending = dict[str, list[str]](), list(keys)
     while pending:
         key = pending.pop()
-        if key not in found and graph.has(key) and ASSET_KEY not in graph.get(key).metadata:
-            found.add(key)
-            pending += graph.get(key).parent_keys
-    return [key for key in graph.toposorted_asset_keys if key in found]
+        if key not in found and project.is_own_asset(key):
+            found[key] = [parent for parent in project.parents[key] if parent != key]
+            pending += found[key]
+    return [key for key in TopologicalSorter(found).static_order() if key in found]
 
 
 def _inherit_classes(

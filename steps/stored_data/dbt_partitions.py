@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 
-import dagster as dg
-
-from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
-from comity.dagster_bridge.introspection.dbt_tables import DbtTables, LiveTable
-from comity.dagster_bridge.stored_data.partitions import NOT_YET_HASHED, StoredPartition
 from comity.node.client import PermittedOutput
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
 from comity.node.client.stored_data_schemas import LatestRecord, PartitionName
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.live_tables import LiveTable, LiveTables, ModelAsset
 from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
 from comity.steps.enforcement.existing_data import require_no_pseudonyms
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.stored_data.partitions import NOT_YET_HASHED, StoredPartition
 
 
 @dataclass(kw_only=True)
@@ -33,7 +29,7 @@ class DbtPartition(StoredPartition):
         deferred_digest: The record's digest, until `table` has been hashed for comparison with it.
     """
 
-    asset: DbtAsset
+    asset: ModelAsset
     table: LiveTable
     rules: RelationRules
     recorded: InputRelation | None = None
@@ -111,9 +107,9 @@ class DbtPartition(StoredPartition):
 class StoredDbtModels:
     """Opens the partitions of a project's dbt models."""
 
-    def __init__(self, definitions: dg.Definitions, stack: ExitStack) -> None:
-        self._tables = DbtTables(definitions, stack)
-        self.assets, self._rules = self._tables.assets, RelationRules(RelationsResponse())
+    def __init__(self, tables: LiveTables) -> None:
+        self._tables = tables
+        self.assets, self._rules = tables.models, RelationRules(RelationsResponse())
         self._recorded: dict[PartitionName, InputRelation] = {}
 
     def load_relations(self, client: StoredDataClient, names: Sequence[PartitionName]) -> None:
@@ -123,14 +119,14 @@ class StoredDbtModels:
                 sorted({name.asset for name in names}), list(names), realm=client.realm
             )
             known = fetch_relations(client, request)
-            self._rules = RelationRules(known, [asset.name for asset in self.assets.values()])
+            self._rules = RelationRules(known, self.assets)
             self._recorded = {PartitionName(each.asset, each.partition): each for each in known.inputs}
 
     def open_partition(
-        self, key: dg.AssetKey, partition: str, record: LatestRecord, *, is_inspection: bool
+        self, name: str, partition: str, record: LatestRecord, *, is_inspection: bool
     ) -> StoredPartition:
         """Open the table of the current dbt target. An inspection also opens the recorded table, if that differs."""
-        asset = self.assets[key]
+        asset = self.assets[name]
         recorded = self._recorded.get(PartitionName(asset.name, partition))
         built = recorded.relation if recorded else None
         target = self._tables.find_target(asset, built)

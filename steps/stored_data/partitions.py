@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.stored_data_schemas import LatestRecord
@@ -42,6 +42,9 @@ class StoredPartition:
         content: The data's digest, computed as for its record where possible.
         unreadable_reason: Why Comity can't open the data, if it knows the data's location.
     """
+
+    keeps_rows: ClassVar[bool] = False
+    """Whether this kind of table retains rows from earlier versions."""
 
     content: MeasuredVersion = UNBOUND
     unreadable_reason: str = ""

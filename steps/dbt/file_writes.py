@@ -1,0 +1,72 @@
+"""Finds the dbt models that write files, which a permit doesn't restrict, and warns about them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.client import PermittedOutput
+from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
+
+if TYPE_CHECKING:
+    from comity.steps.lifecycle.exports import StepExports
+
+_WRITES_FILE: Final = re.compile(
+    r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
+    r"""|unload(?=\s*\()|export(?=\s+data(?:base\s+['{]|\s+(?:options|with)\b)))""",
+    re.IGNORECASE,
+)
+"""Matches SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be a Jinja
+expression.
+"""
+_COPIES_MODEL: Final = re.compile(
+    r"copy\s*(\(\s*select\s+\*\s+from\s*)?\{\{\s*this\s*\}\}\s*\)?\s*to\b", re.IGNORECASE
+)
+_COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
+
+
+def find_dbt_writes(manifest: Any, model: Any, *, is_restricted: bool = False) -> list[DirectWrite]:
+    """Find the ways in which a dbt model writes files: through its materialization, hooks, macros, or Python code.
+
+    Pass `is_restricted=True` if Comity has applied the permit to the model's table. A plain copy of that table to a
+    file then contains no withheld data, so it is ignored.
+    """
+    config, path = model.get("config", {}), model.get("original_file_path") or ""
+    texts = [hook.get("sql", "") for hook in config.get("post-hook") or ()]
+    texts += _read_macros(manifest, model)
+    if is_restricted:
+        texts = [_COPIES_MODEL.sub(" ", text) for text in texts]
+    texts += (hook.get("sql", "") for hook in config.get("pre-hook") or ())
+    calls = {call.upper() for text in texts for call in _WRITES_FILE.findall(_COMMENTS.sub(" ", text))}
+    if config.get("materialized") == "external" and not is_restricted:
+        calls.add("external")
+    writes = [DirectWrite(call, path, 0) for call in sorted(calls)]
+    if model.get("language") == "python":
+        writes += find_writes_in_source(model.get("raw_code") or "", path)
+    return writes
+
+
+def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
+    """Yield the code of the macros that a model or its hooks call, directly or indirectly."""
+    queue: list[str] = list(model.get("depends_on", {}).get("macros", ()))
+    for name in queue:
+        macro = manifest.get("macros", {}).get(name, {})
+        queue.extend(set(macro.get("depends_on", {}).get("macros", ())).difference(queue))
+        yield macro.get("macro_sql", "")
+
+
+def warn_about_dbt_writes(
+    exports: StepExports, output: PermittedOutput, manifest: Any, model: Any, *, is_unread: bool
+) -> None:
+    if output.export is not None:
+        exports.warn_about_direct_writes(
+            output, partial(find_dbt_writes, manifest, model, is_restricted=True)
+        )
+    elif exports.is_closed:
+        # Downstream models read an external model's file, but not a file that a hook writes.
+        writes = [
+            write for write in find_dbt_writes(manifest, model) if is_unread or write.call != "external"
+        ]
+        exports.warn_if_undeclared_export(output, lambda: writes, is_unread=True)
