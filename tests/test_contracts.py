@@ -166,6 +166,10 @@ def test_entry_points_keep_their_targets():
         "comity.steps.exec.governed_process:run_process",
         "comity.dagster_bridge.adoption:adopt",
         "comity.dagster_bridge.inspection:inspect",
+        "comity.steps.dbt_command.command:run_dbt_command",
+        "comity.steps.dbt_command.parsing:describe_project",
+        "comity.steps.dbt_command.stored_project:adopt",
+        "comity.steps.dbt_command.stored_project:inspect",
     ]
     assert all(callable(pkgutil.resolve_name(target)) for target in targets)
 

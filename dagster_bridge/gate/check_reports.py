@@ -19,13 +19,10 @@ from comity.dagster_bridge.introspection.step_facts import (
     get_step_asset_id,
     list_output_partitions,
 )
-from comity.node.client import CheckRequest, NodeClient, NodeError
-from comity.protocol.serialization.name_escaping import AssetPartitionKey, unescape_asset_names
-from comity.steps.lifecycle.errors import build_node_access_error
+from comity.node.client import CheckRequest, NodeClient
+from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.tables.formats import build_unwritable_error
 
-CHECK_NAME_MAX: Final = 255
-"""The maximum length of a check's name in a record, in characters."""
 _REMEDY: Final = (
     "To have a result recorded, return an AssetCheckResult from an @asset_check that loads the asset, or"
     " set the asset's location in its `comity/data` metadata. To block a version manually, run `comity"
@@ -74,7 +71,7 @@ class CheckReporter:
         """
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
-        name, checked_partition = evaluation.check_name[:CHECK_NAME_MAX], get_check_partition(evaluation)
+        name, checked_partition = evaluation.check_name, get_check_partition(evaluation)
         request = CheckRequest(
             asset, "", name, passed, checked_partition, severity="warn" if only_warns else "error"
         )
@@ -124,28 +121,10 @@ class CheckReporter:
         return sorted((part, version) for part, version in asset_versions if request.partition in ("", part))
 
     def _send_result(self, context: StepExecutionContext | None, request: CheckRequest) -> None:
-        """Send a check result to the node. If the node can't record it, stop the step only if the check failed."""
-        try:
-            response = self.client.record_check(replace(request, realm=self.realm))
-        except NodeError as exc:
-            if not request.passed:
-                what = f"Cannot record that check {request.check} failed for {request.asset}"
-                raise build_node_access_error(what, exc) from exc
-            if context is not None:
-                # The run can continue, because a passed check doesn't block anything.
-                context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)
-            return
-        if context is not None:
-            from comity.node.client.verification_withdrawals import format_withdraw_command
+        from comity.steps.lifecycle.check_results import send_check_result
 
-            for failure in response.remaining_failures:
-                context.log.warning(
-                    "Comity: Check %s passed, but its earlier failure still blocks %s. The node can't withdraw that"
-                    " failure, because it was signed with a different node key. To withdraw it, run: %s",
-                    request.check,
-                    unescape_asset_names(request.asset),
-                    format_withdraw_command(failure),
-                )
+        log = context.log if context is not None else dg.get_dagster_logger()
+        send_check_result(self.client, replace(request, realm=self.realm), log.warning)
 
 
 def iter_check_evaluations(

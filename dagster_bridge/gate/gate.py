@@ -99,6 +99,7 @@ from comity.steps.lifecycle.permit_requests import (
 )
 from comity.steps.node_access.governed_assets import (
     fetch_governed_assets,
+    is_in_audit_mode,
     may_be_governed,
     read_governed_assets,
 )
@@ -291,6 +292,10 @@ class Gate:
         return step.dbt.build_governed_command(
             command, next((output.values for output in step.response.outputs), None)
         )
+
+    def is_production_run(self, context: StepExecutionContext) -> bool:
+        is_trial = isinstance(self.options.home, LocalNode) or self.get_engine_tables(context).is_trial
+        return not (is_trial or is_in_test_mode(context) or self.resolve_options(context).preview)
 
     def _guard_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Wrap a dbt command that has no permit, to refuse protected models and to report exports in audit mode."""
@@ -569,7 +574,9 @@ class Gate:
             error_prefix = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
             raise build_node_access_error(error_prefix, exc) from exc
         except NodeError as exc:
-            if not isinstance(exc, DENIAL_ERRORS) and self._is_in_audit_mode(facts):
+            if not isinstance(exc, DENIAL_ERRORS) and is_in_audit_mode(
+                self.options.home, facts.output_assets
+            ):
                 return None
             raise build_submission_error(step_key, exc) from exc
         self._check_shares(context, client, options, response)
@@ -607,13 +614,6 @@ class Gate:
 
             project = options.location or str(options.entry or options.code.root)
             warn_about_stale_shares(context, client, options.definitions, project)
-
-    def _is_in_audit_mode(self, facts: StepFacts) -> bool:
-        """Check whether all of a step's outputs are in audit mode, where a node fault must not stop the step."""
-        with contextlib.suppress(ConfigError, NodeError):
-            governed = read_governed_assets(self.options.home)
-            return governed is not None and governed.are_all_in_audit_mode(facts.output_assets)
-        return False
 
     def _build_step_request(self, facts: StepFacts, options: GateOptions) -> StepRequest:
         """Build the request that submits a step's intent to the node.

@@ -100,6 +100,10 @@ class ComputeGate(Protocol):
         """Return the command that the step should run in place of the given dbt command."""
         ...
 
+    def is_production_run(self, context: StepExecutionContext) -> bool:
+        """Check whether the step uses the organization's node, outside of any preview or test."""
+        ...
+
     def enter(self) -> ResultInspector | None:
         """Authorize the step just before its function runs, and raise an error if it may not run.
 
@@ -615,6 +619,11 @@ def install_dbt_hook() -> None:
         command = _rewrite_dbt_command(args)
         if command != args and (context := get_current_step()) is not None:
             warn_if_dbt_2(context.log, args[0])
+        step = get_current_step() or _find_step_of_thread()
+        if step is not None and (gate := get_op_gate(step.op_def)) and gate.is_production_run(step):
+            from comity.steps.dbt.plan import GOVERNED_VARIABLE
+
+            kwargs["env"] = {**kwargs["env"], GOVERNED_VARIABLE: "1"}
         return run.__func__(cls, command, **kwargs)
 
     setattr(run_governed_command, _GATE_ATTRIBUTE, True)

@@ -100,7 +100,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         is_input = not body.realm and resolve_asset_id(at.core, name.asset) in permitted
         if not (is_input or at.is_in_scope(ReadRequest("", name.asset, "", 0, realm=realm))):
             return None
-        return index.describe_input(name, with_permits=body.with_permits)
+        return index.describe_input(name, with_permits=body.with_permits, with_gaps=body.with_gaps)
 
     inputs = await run_generator_incrementally(at.service, _map_incrementally(describe, body.inputs))
     if body.outputs is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
-from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
+from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relation, RelationBuild
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +21,8 @@ class RelationsRequest:
     """The step's preview. Defaults to the environment of runs that specify no credential."""
     with_permits: bool = False
     """Whether to fill in the `permits` and `previous_digest` of each input."""
+    with_gaps: bool = False
+    """Whether to fill in the `gaps` of each input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,8 @@ class InputRelation:
     previous_digest: str = ""
     """The content digest of the version before it, which a blue/green swap moves into the relation."""
     generation: int = 0
+    gaps: list[GapKind] = field(default_factory=list[GapKind])
+    """The reasons to think that the data was written after this version's record."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

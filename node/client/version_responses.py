@@ -729,3 +729,28 @@ class ExecReport(TypedDict):
 
 # Aliases for the names in earlier releases.
 AssetsMade = DerivedAssetsResponse
+
+
+class DbtModelReport(TypedDict):
+    """What happened to one selected model in a `comity dbt` command."""
+
+    unique_id: str
+    status: str
+    """`refuse`, `defer`, `held`, or `unavailable` if Comity stopped the model, and otherwise dbt's status."""
+    record: str
+    """The ID of the materialization record. Empty if there is none."""
+    causes: list[str]
+    needs: list[str]
+
+
+class DbtReport(TypedDict):
+    """The JSON output of `comity dbt`."""
+
+    status: int
+    """dbt's exit status."""
+    run: str
+    """dbt's invocation ID. Empty if dbt didn't get as far as building or testing."""
+    outcome: str
+    intent: str
+    models: dict[str, DbtModelReport]
+    """The selected models, seeds, and snapshots, keyed by asset name."""

@@ -23,7 +23,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.exports import has_exact_entry
-from comity.node.derived_state.record_gaps import has_record_gap
+from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.derived_state.stricter_rules import find_outdated_columns
@@ -89,7 +89,9 @@ class RelationIndex:
         relations = (build.relation for builds in self._builds.values() for build in builds.values())
         return [relation for relation in relations if not targets or relation.target in targets]
 
-    def describe_input(self, name: PartitionName, *, with_permits: bool) -> InputRelation | None:
+    def describe_input(
+        self, name: PartitionName, *, with_permits: bool, with_gaps: bool = False
+    ) -> InputRelation | None:
         """Describe where the latest version of an input was built, or return `None` if it has no record."""
         asset = resolve_asset_id(self._core, name.asset)
         if (latest := ReplacedVersion.find(self._core, asset, name.partition, self._realm)) is None:
@@ -123,6 +125,7 @@ class RelationIndex:
             earlier=earlier,
             generation=latest.body.generation,
             permits=list(_iter_permits(latest)) if with_permits else [],
+            gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
         )
 
     def _find_version(self, version_id: bytes) -> ReplacedVersion | None:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from comity.node.client import PermittedOutput
 from comity.node.sql_tracing.selected_columns import find_column_references
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.plan import ModelResult
 from comity.steps.enforcement.obligations import has_value_obligations
 
 
-def explain_untestable_column(
-    test: DbtModel, built: Sequence[ModelResult | None], permits: Mapping[str, PermittedOutput]
-) -> str:
+class BuiltColumns(NamedTuple):
+    """The columns that an asset was built with, and those that its permit withheld."""
+
+    asset: str
+    columns: Sequence[str]
+    columns_withheld: Sequence[str]
+
+
+def explain_untestable_column(test: DbtModel, built: Sequence[BuiltColumns | None]) -> str:
     """Explain that a data test reads a withheld column, or return an empty string if it doesn't.
 
     The column may still exist with only nulls, so the test's query wouldn't fail. `built` has each parent's result.
@@ -25,7 +31,7 @@ def explain_untestable_column(
     available = {name.casefold() for result in built if result for name in result.columns}
     read = find_column_references(test.sql, test.engine.parser) - available if all(built) else set[str]()
     return "; ".join(
-        _describe_withheld_column(permits[result.model], column)
+        _describe_withheld_column(result.asset, column)
         for result in filter(None, built)
         for column in result.columns_withheld
         if column.casefold() in read
@@ -35,25 +41,26 @@ def explain_untestable_column(
 def explain_error(
     model: DbtModel,
     error: Exception,
-    withheld: Mapping[str, Sequence[str]],
-    permits: Mapping[str, PermittedOutput],
+    parents: Sequence[BuiltColumns],
+    permitted: PermittedOutput | None,
+    withheld: Sequence[str],
 ) -> str:
     """Explain how a permit may have caused a dbt error, or return an empty string if there is no explanation.
 
-    `withheld` has the columns that were withheld from the model and from its parents, keyed by unique ID.
+    `withheld` has the columns that were withheld from the model itself.
     """
+    own = [BuiltColumns(permitted.asset, (), withheld)] if permitted is not None else []
     hints = [
-        _describe_withheld_column(permits[name], column)
-        for name, columns in withheld.items()
-        for column in columns
+        _describe_withheld_column(built.asset, column)
+        for built in (*parents, *own)
+        for column in built.columns_withheld
         if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
     ]
-    permitted = permits.get(model.id)
     if permitted is not None and permitted.columns and model.reads_itself and "column" in str(error):
         hints.append(
             f"{permitted.asset} reads its own table, which contains only the columns that its permit allows"
         )
-    is_changed = withheld.get(model.id) or (permitted is not None and has_value_obligations(permitted))
+    is_changed = withheld or (permitted is not None and has_value_obligations(permitted))
     if is_changed and "constraint" in str(error).lower():
         hints.append(
             "a withheld or masked column may violate a constraint. If so, remove that constraint. A"
@@ -63,5 +70,5 @@ def explain_error(
     return "; ".join(hints)
 
 
-def _describe_withheld_column(permitted: PermittedOutput, column: str) -> str:
-    return f"the permit for {permitted.asset} withholds column {column!r}"
+def _describe_withheld_column(asset: str, column: str) -> str:
+    return f"the permit for {asset} withholds column {column!r}"

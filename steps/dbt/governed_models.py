@@ -22,6 +22,7 @@ from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
 from comity.steps.dbt.built_relation import open_relation
+from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.input_versions import InputVersions
@@ -35,6 +36,7 @@ from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
+from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.restricting import (
     ModelWithholding,
     plan_model_restriction,
@@ -91,6 +93,7 @@ class PermitEnforcer:
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
+        self._manifest: Any = None
         self._inputs = InputVersions(plan, None)
 
     def check_parsed_project(
@@ -102,21 +105,21 @@ class PermitEnforcer:
             self._report_problem(*change)
         return change[1].message if change else ""
 
-    def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
-        """Return a message if the selected models must not be built with this target, or else an empty string."""
+    def load_manifest(self, manifest: Any) -> None:
+        """Save the parsed project before the first build."""
+        self._manifest = manifest
         self._inputs = InputVersions(self._plan, manifest)
         for test in (
             node for node in manifest.nodes.values() if getattr(node, "should_store_failures", False)
         ):
             for model in self._states.keys() & test.depends_on.nodes:
                 self._states[model].failure_tables.append(f"{test.schema}.{test.alias}")
+
+    def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
+        """Return a message if the selected models must not be built with this target, or else an empty string."""
+        self.load_manifest(manifest)
         models = sorted(selected.keys() & self._states.keys())
-        problems = (
-            self._rules.find_target_problem(selected[model].target)
-            or self._rules.find_preview_problem(selected[model])
-            for model in models
-        )
-        if not (problem := next(filter(None, problems), None)):
+        if not (problem := self._rules.find_destination_problem(selected[model] for model in models)):
             return ""
         for model in models:
             self._report_problem(model, problem)
@@ -325,9 +328,26 @@ class PermitEnforcer:
         )
 
     def explain_untestable_column(self, test: DbtModel) -> str:
-        with self._lock:
-            built = [self._results.read_latest().get(parent) for parent in test.parents]
-        return error_hints.explain_untestable_column(test, built, self._plan.models)
+        built = [self._find_built_columns(test, parent) for parent in test.parents]
+        return error_hints.explain_untestable_column(test, built)
+
+    def _find_built_columns(self, reader: DbtModel, model: str) -> BuiltColumns | None:
+        """Return what this step withheld from a model or, if it doesn't build the model, what an earlier one did."""
+        if permitted := self._plan.models.get(model):
+            with self._lock:
+                result = self._results.read_latest().get(model)
+            return BuiltColumns(permitted.asset, result.columns, result.columns_withheld) if result else None
+        node = self._manifest.nodes.get(model) if self._manifest is not None else None
+        if node is None or not (write := self._rules.find_write(identify_relation(reader.adapter, node))):
+            return None
+        withheld = [each.column for each in write.build.protections if each.kind == "withheld"]
+        return (
+            BuiltColumns(
+                write.asset, [name for name in write.build.columns if name not in withheld], withheld
+            )
+            if write.build.columns
+            else None
+        )
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
         state = self._states.get(model.id)
@@ -337,12 +357,10 @@ class PermitEnforcer:
         parents = (
             sorted(find_dbt_ancestors(self._graph, model.parents)) if model.is_unit_test else model.parents
         )
+        built = list(filter(None, (self._find_built_columns(model, parent) for parent in parents)))
         with self._lock:
-            built = self._results.read_latest()
-            withheld = {parent: built[parent].columns_withheld for parent in parents if parent in built}
-            if state is not None:
-                withheld[model.id] = sorted(state.withheld.columns)
-        return error_hints.explain_error(model, error, withheld, self._plan.models)
+            withheld = sorted(state.withheld.columns) if state is not None else []
+        return error_hints.explain_error(model, error, built, self._plan.models.get(model.id), withheld)
 
     def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
         """Return the pseudonym keys and filter lists that are needed to apply a model's permit.

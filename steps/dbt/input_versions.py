@@ -7,7 +7,6 @@ versions that were last built there, and their records must cite those instead.
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
 from typing import Any
 
 from comity.node.client import InputSpec
@@ -15,10 +14,9 @@ from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import Relation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
-from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import describe_other_relation
 from comity.steps.dbt.relations import identify_relation, iter_read_relations
-from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.tables.formats import build_unwritable_error
 
 
@@ -93,14 +91,6 @@ class InputVersions:
     def _is_copy(self, model: DbtModel, parent: str, recorded: InputRelation) -> bool:
         """Check whether a hash shows that a parent's table contains its latest version, as it does after a clone."""
         if recorded.digest and parent not in self._digests:
-            table = DbtModel(model.adapter, self._manifest.nodes[parent], {})
-            with (
-                suppress(EngineFailedError),
-                table.engine.translate_errors(f"Cannot read {table.name}", hide_values=True),
-                table.read_committed_state(),
-            ):
-                content = measure_relation(
-                    table.engine, table.name, should_hash=True, can_load=table.is_local
-                )
-                self._digests[parent] = content.digest
+            content = hash_model_table(DbtModel(model.adapter, self._manifest.nodes[parent], {}))
+            self._digests |= {parent: content.digest} if content else {}
         return self._digests.get(parent) == recorded.digest

@@ -69,6 +69,7 @@ only passed through.
 UNSUPPORTED_COMMANDS: Final = ("clone", "retry")
 """The dbt commands that build models in their own way, bypassing the selection or the permits."""
 
+SKIPPED_TEST_PREFIX: Final = "Test skipped: "
 _LATEST_VIEW_METHOD: Final = "_latest_version_pointer_identifier"
 
 SelectionCheck: TypeAlias = Callable[[Any, Mapping[str, Relation]], str]
@@ -138,18 +139,23 @@ def run_dbt_in_audit_mode(
 
     If the installed dbt is not supported, it runs without the callback and the check.
     """
+    with suppress(ConfigError):
+        require_supported_dbt()
+        install_build_observer(on_built)
+        if check is not None:
+            _install_selection_check(check)
+    import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
+
+
+def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
+    """Patch dbt to call `on_built` for each model that it has built."""
 
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
         result = original()
         on_built(DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"]))
         return result
 
-    with suppress(ConfigError):
-        require_supported_dbt()
-        _patch_method(import_module("dbt.task.run").ModelRunner, "_execute_model", build_and_report)
-        if check is not None:
-            _install_selection_check(check)
-    import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
+    patch_method(import_module("dbt.task.run").ModelRunner, "_execute_model", build_and_report)
 
 
 def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], None]) -> None:
@@ -161,7 +167,7 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
     task = import_module("dbt.task.run_operation").RunOperationTask
 
     def run(self: Any) -> bool:
-        function(_get_adapter(self), self.manifest)
+        function(get_task_adapter(self), self.manifest)
         return True
 
     task.run, task.interpret_results = run, bool
@@ -184,8 +190,18 @@ def describe_manifest(manifest: Any) -> dict[str, Any]:
     return {**sections, "metadata": metadata, "macros": macros}
 
 
-def _get_adapter(task: Any) -> Any:
+def get_task_adapter(task: Any) -> Any:
     return import_module("dbt.adapters.factory").get_adapter(task.config)
+
+
+def list_selected_relations(task: Any, selected: Iterable[str]) -> dict[str, Relation]:
+    """Return the relation of each model, seed, and snapshot among a task's selected nodes, keyed by unique ID."""
+    adapter, nodes = get_task_adapter(task), map(task.manifest.nodes.get, selected)
+    return {
+        node.unique_id: identify_relation(adapter, node)
+        for node in nodes
+        if node is not None and node.is_refable and not node.is_ephemeral_model
+    }
 
 
 def _install_selection_check(check: SelectionCheck) -> None:
@@ -194,25 +210,19 @@ def _install_selection_check(check: SelectionCheck) -> None:
 
     def check_and_execute(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         task: Any = arguments["self"]
-        if isinstance(arguments["self"], builders):
-            adapter, nodes = _get_adapter(task), map(task.manifest.nodes.get, arguments["selected_uids"])
-            selected = {
-                node.unique_id: identify_relation(adapter, node)
-                for node in nodes
-                if node is not None and node.is_refable and not node.is_ephemeral_model
-            }
-            if problem := check(task.manifest, selected):
-                raise get_dbt_error_class()(f"Comity: {problem}")
+        selected = list_selected_relations(task, arguments["selected_uids"])
+        if isinstance(arguments["self"], builders) and (problem := check(task.manifest, selected)):
+            raise get_dbt_error_class()(f"Comity: {problem}")
         return original()
 
-    _patch_method(
+    patch_method(
         import_module("dbt.task.runnable").GraphRunnableTask, "execute_with_hooks", check_and_execute
     )
 
 
-def require_supported_dbt() -> None:
-    """Raise `ConfigError` unless the installed dbt has every API in `REQUIRED_DBT_APIS`, with matching parameters."""
-    for module, uses in REQUIRED_DBT_APIS.items():
+def require_supported_dbt(apis: Mapping[str, Iterable[str]] = REQUIRED_DBT_APIS) -> None:
+    """Raise `ConfigError` unless the installed dbt has all of the `apis`, with matching parameters."""
+    for module, uses in apis.items():
         for use in uses:
             name, _, parameters = use.partition("(")
             try:
@@ -265,14 +275,10 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     run = import_module("dbt.task.run")
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
-        _require_unchanged_project(enforcer, (selector := arguments["self"]).manifest)
+        if problem := check_parsed_manifest(enforcer, (selector := arguments["self"]).manifest):
+            raise get_dbt_error_class()(problem)
         selected: set[str] = original()
-        for name in selected:
-            config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
-            if getattr(config, "on_error", None):
-                # Since 1.12, dbt can continue downstream of a failed model, and would then read the table from an
-                # earlier run.
-                config.on_error = None
+        disable_continue_on_error(selector.manifest, selected)
         excluded: set[str] = selector.full_graph.nodes() & enforcer.excluded_nodes
         descendants: set[str] = selector.full_graph.select_children(excluded)
         return selected - excluded - descendants
@@ -304,17 +310,15 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
             )
         return result
 
-    _patch_method(
+    patch_method(
         import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
     )
-    _patch_method(
-        import_module("dbt.task.test").TestRunner, "execute", functools.partial(_run_test, enforcer)
-    )
-    _patch_method(run.ModelRunner, "_execute_model", build_model)
-    _patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
-    _patch_method(run.MicrobatchModelRunner, "execute", build_batches)
+    patch_method(import_module("dbt.task.test").TestRunner, "execute", functools.partial(_run_test, enforcer))
+    patch_method(run.ModelRunner, "_execute_model", build_model)
+    patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
+    patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
-        _patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
+        patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
 
 
 def _prepare_build(enforcer: ModelEnforcer, model: DbtModel, arguments: Mapping[str, Any]) -> None:
@@ -352,20 +356,27 @@ def _build_skipped_test_result(node: Any, reason: str) -> Any:
         timing=[],
         thread_id=threading.current_thread().name,
         execution_time=0,
-        message=f"Test skipped: {reason}",
+        message=SKIPPED_TEST_PREFIX + reason,
         adapter_response={},
         failures=1,
     )
 
 
-def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:
-    """Raise `DbtRuntimeError` if dbt parsed different files from those that the members voted on."""
+def disable_continue_on_error(manifest: Any, selected: Iterable[str]) -> None:
+    """Keep dbt 1.12 from continuing downstream of a failed model, where it would read an earlier run's table."""
+    for name in selected:
+        config: Any = getattr(manifest.nodes.get(name), "config", None)
+        if getattr(config, "on_error", None):
+            config.on_error = None
+
+
+def check_parsed_manifest(enforcer: ModelEnforcer, manifest: Any) -> str:
+    """Return a message if dbt parsed different files from those that the members voted on, or else `""`."""
     # Exclude generic tests, which are also macros.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
     project = import_module("dbt.flags").get_flags().PROJECT_DIR
-    if problem := enforcer.check_parsed_project(project, manifest.flat_graph, files):
-        raise get_dbt_error_class()(problem)
+    return enforcer.check_parsed_project(project, manifest.flat_graph, files)
 
 
 def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
@@ -385,7 +396,7 @@ def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str,
     return name
 
 
-def _patch_method(
+def patch_method(
     owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]
 ) -> None:
     """Replace the method `name` of `owner` with `wrapper`.

@@ -32,10 +32,11 @@ if TYPE_CHECKING:
 LOST_ROWS_CAUSE: Final = CodedReason(
     "columns_undeclared",
     message=(
-        "The table has rows that were built after the node's backup, when this model or an upstream model had"
-        " different SQL. The restored node has no record of those rows' classes. Run dbt with --full-refresh, or"
+        "The table has rows that were built after the node's backup, possibly with different SQL."
+        " The restored node has no record of those rows' classes. Run dbt with --full-refresh, or"
         " drop the table if it is a snapshot or has full_refresh=false. To keep the rows instead, classify their"
-        " columns in the policy, and build the model once with govern(defs, unbound_reads='allow')."
+        " columns in the policy, and build the model once with govern(defs, unbound_reads='allow') or"
+        " `comity dbt --unbound-reads allow build`."
     ),
 )
 
@@ -102,9 +103,9 @@ def withhold_derived_columns(
 def _format_class_remedy(data_class: str) -> str:
     meta = f"{{comity: {{data_class: {data_class}}}}}"
     return (
-        "If the model uses macros, such as `dbt_utils.star`, run `dbt compile` so that Dagster's manifest has"
-        " the expanded SQL, and then reload the definitions. Otherwise, list the column and its sources"
-        f" explicitly in the SQL, or assign the class in the column's `meta`: {meta}"
+        f"List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`: {meta}."
+        " Under Dagster, if the model uses macros, such as `dbt_utils.star`, you can instead run `dbt compile` so that"
+        " Dagster's manifest has the expanded SQL, and then reload the definitions."
     )
 
 

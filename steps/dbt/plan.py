@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -19,6 +19,9 @@ from comity.protocol.bodies.engine_media_types import has_scan_parameters
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+
+GOVERNED_VARIABLE: Final = "COMITY_GOVERNED"
+"""Environment variable: set to 1 by Comity while it runs dbt for production, so that a dbt hook can require it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +61,7 @@ class DbtPlan:
         with_lost_rows: The unique IDs of the models whose existing rows may have classes that a node restore lost.
         relations: What the node remembers about earlier builds.
         inputs: Where each partition of the step's input models was built, keyed by unique ID.
-        defined_assets: The names of all dbt assets in the Dagster project.
+        defined_assets: The names of all dbt assets in the project.
         is_preview: Whether the step runs in a preview, which may read production's relations.
         guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
     """

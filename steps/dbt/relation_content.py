@@ -9,8 +9,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
+from comity.steps.dbt.model import DbtModel
 from comity.steps.engines.contents import measure_rows
-from comity.steps.engines.engine_base import Engine
+from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import UnhashableError
 
@@ -23,6 +24,17 @@ FIXED_WIDTH_CELL_BYTES: Final = 8
 """The assumed size of a fractional number or a timestamp. Other cells are sized by the length of their text."""
 _INTEGER_CHARS_MAX: Final = 40
 """The length of the longest 128-bit integer, including its sign."""
+
+
+def hash_model_table(model: DbtModel) -> MeasuredVersion | None:
+    """Hash a model's existing table as a build would, or return `None` if it can't be read."""
+    with (
+        suppress(EngineFailedError),
+        model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
+        model.read_committed_state(),
+    ):
+        return measure_relation(model.engine, model.name, should_hash=True, can_load=model.is_local)
+    return None
 
 
 def measure_relation(

@@ -97,14 +97,21 @@ class RelationRules:
             self._by_name[write.build.relation.name.casefold()].append(write)
             self._by_model[remove_model_version(write.build.model)].append(write)
 
+    def find_destination_problem(self, relations: Iterable[Relation]) -> CodedReason | None:
+        """Explain why a command must not build these relations in the current environment."""
+        problems = (
+            self.find_target_problem(each.target) or self.find_preview_problem(each) for each in relations
+        )
+        return next(filter(None, problems), None)
+
     def find_target_problem(self, target: str) -> CodedReason | None:
         if not self._targets or target in self._targets:
             return None
         message = (
             f"The dbt target {target!r} is not in the node's production_targets ({', '.join(self._targets)}), so its"
-            " tables can't be recorded as production data. To build them in a preview, set COMITY_PREVIEW=NAME and use"
-            " govern(defs, preview_writes='allow'). If this is a production target, add it to production_targets in"
-            " node.toml, and restart the node."
+            " tables can't be recorded as production data. To build them in a preview, set COMITY_PREVIEW=NAME (under"
+            " Dagster, with govern(defs, preview_writes='allow')). If this is a production target, add it to"
+            " production_targets in node.toml, and restart the node."
         )
         return CodedReason("relation_mismatch", message=message)
 

@@ -73,7 +73,7 @@ def _require_unchanged_sources(
 
 
 def _build_code_drift_cause(change: str) -> CodedReason:
-    fix = "Run `dbt parse`, reload the definitions, and start a new run."
+    fix = "Start a new run. Under Dagster, first run `dbt parse` and reload the definitions."
     return CodedReason(
         "context_drifted",
         message=(

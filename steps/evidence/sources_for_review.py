@@ -177,8 +177,8 @@ def _iter_dbt_models(
     ops = [
         producer.code.build_source(producer.roots).file_lists for producer in candidates if producer.runs_dbt
     ]
-    if not ops:
-        return
+    # Under `comity dbt`, a model has only its own files.
+    ops = ops or [[]]
     for path, file in find_code_files(checkout, ()).items():
         if file.name == DBT_PROJECT_FILE and "dbt_packages/" not in path:
             try:

@@ -14,12 +14,13 @@ worker therefore can't run any step without the node.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
 
-from comity.node.client import NodeClient, WorkerAccess
+from comity.node.client import NodeClient, NodeError, WorkerAccess
 from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns, read_audit_mode_patterns
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
@@ -134,6 +135,14 @@ def may_be_governed(
     except ConfigError:
         return True
     return governed is None or governed.is_enforced_for_step(outputs, upstream_assets)
+
+
+def is_in_audit_mode(home: NodeLocation | None, outputs: Iterable[str]) -> bool:
+    """Check whether all of a step's outputs are in audit mode, where a node fault must not stop the step."""
+    with suppress(ConfigError, NodeError):
+        governed = read_governed_assets(home)
+        return governed is not None and governed.are_all_in_audit_mode(outputs)
+    return False
 
 
 def fetch_governed_assets(client: NodeClient) -> GovernedAssets:

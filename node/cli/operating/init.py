@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.rule_proposals import DagsterOption, print_proposed_rules, propose_rules
+from comity.node.cli.rules.rule_proposals import (
+    DagsterOption,
+    is_dbt_location,
+    print_proposed_rules,
+    propose_rules,
+)
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     ClosedOption,
@@ -73,14 +78,15 @@ def init(
 ) -> None:
     """Set up your organization's node, keys, and initial policy in a single-member coalition.
 
-    The command inspects the Dagster project in the current directory or, if there is none, any scripts that
-    use `comity.step`. It does not run assets or read any rows. The command then writes a suggested policy to
-    the project's `comity` directory and activates that policy. If the directory already contains a policy,
-    that policy is used unchanged. In an interactive terminal, the suggested policy is closed by default,
+    The command inspects the Dagster project in the current directory or, if there is none, the dbt project and any
+    scripts that use `comity.step`. It does not run assets or read any rows. The command then writes a suggested
+    policy to the project's `comity` directory and activates that policy. If the directory already contains a
+    policy, that policy is used unchanged. In an interactive terminal, the suggested policy is closed by default,
     which means that exports contain only allowlisted columns.
 
     The suggested policy treats an asset as an export if Comity's IO manager publishes it to partners, or if
-    the name of the asset, its group, or its IO manager contains a word such as `export`. Assets that the
+    the name of the asset, its group, or its IO manager contains a word such as `export`. In a plain dbt project, so
+    is a model that an exposure reads, if the exposure is an application or suggests a third party. Assets that the
     project reads but does not write are not added to the policy.
 
     To find an asset's columns, the command checks the asset's `dagster/column_schema` metadata, output type,
@@ -236,7 +242,7 @@ def _print_setup_summary(
     out.print("Changes to the policy take effect only after you publish them:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
-        out.print("Next, set the path to the node directory. Dagster also needs this variable:")
+        out.print("Next, set the path to the node directory. Your pipeline also needs this variable:")
         out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
     out.print("Start the node. It will run in the background until you run `comity node stop`:")
     out.print("  comity node start --detach")
@@ -252,6 +258,21 @@ def _print_setup_summary(
         "If you have existing tables, start in audit mode. Steps run unchanged, and the node only reports"
         " what it would enforce:",
         "  comity audit-mode start '*/**'",
+    )
+    _print_integration_steps(out, value["locations"])
+
+
+def _print_integration_steps(out: Console, locations: list[str]) -> None:
+    if any(map(is_dbt_location, locations)):
+        out.print(
+            "In your dbt project, put `comity` in front of your dbt commands (see docs/dbt-command.md):",
+            "  comity dbt build",
+            "To add existing tables to the lineage without rebuilding them, run this once they are no longer in"
+            " audit mode:",
+            "  comity adopt '*'",
+        )
+        return
+    out.print(
         "In a script, notebook, or Airflow or Prefect task, use comity.step (see docs/python.md).",
         "In a Dagster project, add these two lines at the end of your definitions file:",
         "  from comity.dagster_bridge import govern",
@@ -260,7 +281,6 @@ def _print_setup_summary(
         " instead.",
         "To add existing tables to the lineage, run this once they are no longer in audit mode:",
     )
-    locations: list[str] = value["locations"]
     if not locations:
         out.print("  comity adopt '*' --file FILE    # FILE is your definitions file")
     for location in locations:

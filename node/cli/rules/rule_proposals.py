@@ -1,4 +1,4 @@
-"""Generates and explains an initial policy from a Dagster project or from scripts.
+"""Generates and explains an initial policy from a Dagster project, a dbt project, or scripts.
 
 `comity init` and `comity policy template` use this module.
 """
@@ -15,6 +15,7 @@ from comity.node.cli.terminal.output import Console, print_table
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.local_node import POLICY_FILE
+from comity.node.dev.dbt_project import PROJECT_FILE, find_dbt_project, load_dbt_function
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
@@ -35,8 +36,10 @@ DagsterOption = Annotated[
     Path | None,
     declare_option(
         "PATH",
-        "Dagster project to propose rules for. Pass its directory or its definitions file.",
+        "Dagster project to propose rules for. Pass its directory or its definitions file. For a plain dbt project,"
+        " you can write this option as --dbt.",
         "--dagster",
+        "--dbt",
     ),
 ]
 
@@ -72,18 +75,19 @@ def propose_rules(
     from comity.node.maintenance.production_targets import propose_production_targets
 
     has_policy = (folder / POLICY_FILE).exists()
-    with show_progress("reading the Dagster project", as_json=as_json):
+    with show_progress("reading the project", as_json=as_json):
         locations = read_project(dagster) if scripts is None else {}
     loaded = {name: location for name, location in locations.items() if not location.problem}
     load_errors = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
-    if load_errors and not loaded and not has_policy:
+    has_dagster = dagster is not None or any(not is_dbt_location(name) for name in locations)
+    scripted = [] if has_dagster else find_script_outputs(scripts or Path())
+    if load_errors and not (loaded or has_policy or scripted):
         name, (problem, *lines) = next(iter(load_errors.items()))
         raise ProjectFailedError(
             "\n  ".join([f"Nothing was created, because {name} could not be loaded: {problem}", *lines])
         )
-    tables = tuple({table.asset: table for location in loaded.values() for table in location.tables}.values())
-    if not locations and dagster is None:
-        tables = tuple(find_script_outputs(scripts or Path()))
+    found = (*scripted, *(table for location in loaded.values() for table in location.tables))
+    tables = tuple({table.asset: table for table in found}.values())
     dbt = [table for location in loaded.values() for table in location.dbt]
     source_classes = collect_source_classes(dbt)
     missing_by_file = _propose_additions(folder / POLICY_FILE, tables, dbt) if has_policy and tables else {}
@@ -132,7 +136,7 @@ def _propose_additions(
 
 
 def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, CodeLocationSummary]:
-    """Load the code locations of the Dagster project at `dagster`, or of any project in the current directory."""
+    """Load the Dagster project at `dagster` or in the current directory or, if there is none, the dbt project."""
     from comity.node.dev.dagster_processes import CodeLocationSummary, read_code_location_tables
     from comity.node.dev.project import (
         NoProjectError,
@@ -141,12 +145,13 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
         require_dagster_packages,
     )
 
+    dbt = find_dbt_project(dagster)
     is_project = (
         any(Path(marker).exists() for marker in _PROJECT_MARKER_FILES)
         or find_sole_definitions_file(Path()) is not None
     )
-    if dagster is None and not is_project:
-        return {}
+    if (dagster is None and not is_project) or (dbt and is_dbt_location(str(dagster))):
+        return _read_dbt_project(dbt, traces=traces)
     try:
         if dagster is not None and not dagster.exists():
             raise ConfigError(
@@ -155,9 +160,26 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
         projects = list(find_projects(dagster or Path()))
         require_dagster_packages(webserver=False)
     except ConfigError as exc:
-        is_not_dagster = dagster is None and isinstance(exc, NoProjectError)
-        return {} if is_not_dagster else {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
+        if isinstance(exc, NoProjectError) and (dagster is None or dbt):
+            return _read_dbt_project(dbt, traces=traces)
+        return {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
     return read_code_location_tables(projects, traces=traces)
+
+
+def _read_dbt_project(folder: Path | None, *, traces: bool) -> dict[str, CodeLocationSummary]:
+    from comity.node.dev.dagster_processes import CodeLocationSummary
+
+    if folder is None:
+        return {}
+    try:
+        summary = CodeLocationSummary(**load_dbt_function("describe")(folder, traces=traces))
+    except ConfigError as exc:
+        summary = CodeLocationSummary(problem=str(exc))
+    return {str(folder / PROJECT_FILE): summary}
+
+
+def is_dbt_location(name: str) -> bool:
+    return Path(name).name == PROJECT_FILE
 
 
 def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The `comity adopt` command, which registers a Dagster project's existing data in the lineage."""
+"""The `comity adopt` command, which registers a project's existing data in the lineage."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.running.stored_projects import (
+    DbtOption,
     FileOption,
     ModuleOption,
     PurposeOption,
     SelectionArgument,
+    TargetOption,
+    VarsOption,
     locate_project,
     run_entry_point,
 )
@@ -45,6 +48,9 @@ def adopt(
     select: SelectionArgument,
     file: FileOption = None,
     module: ModuleOption = "",
+    dbt: DbtOption = None,
+    target: TargetOption = "",
+    variables: VarsOption = "",
     purpose: PurposeOption = "",
     credential: RunCredentialOption = "",
     wait: Annotated[
@@ -59,9 +65,10 @@ def adopt(
     are checked against the permit, and an asset whose rows don't prove compliance is skipped. No data is
     modified or rematerialized, and data that still matches its record is not adopted again.
 
-    Set DAGSTER_HOME to the same value that your runs use, so that Comity can find the existing partitions.
+    Under Dagster, set DAGSTER_HOME to the same value
+    that your runs use, so that Comity can find the existing partitions.
     """
-    project = locate_project(file, module)
+    project = locate_project(file, module, dbt, target=target, vars=variables)
     signing = at.load_signing_context()
     signing.require_node_directory()
     options: dict[str, Any] = {

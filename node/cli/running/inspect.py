@@ -1,4 +1,4 @@
-"""The `comity inspect` command, which compares a Dagster project's stored data with its records and the policy."""
+"""The `comity inspect` command, which compares a project's stored data with its records and the policy."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING
 import typer
 
 from comity.node.cli.running.stored_projects import (
+    DbtOption,
     FileOption,
     ModuleOption,
     PurposeOption,
     SelectionArgument,
+    TargetOption,
+    VarsOption,
     locate_project,
     run_entry_point,
 )
@@ -35,6 +38,9 @@ def inspect(
     select: SelectionArgument,
     file: FileOption = None,
     module: ModuleOption = "",
+    dbt: DbtOption = None,
+    target: TargetOption = "",
+    variables: VarsOption = "",
     purpose: PurposeOption = "",
 ) -> None:
     """Check that stored data still matches its records and complies with the current policy.
@@ -43,12 +49,13 @@ def inspect(
     it changed outside Comity, it violates the current policy, or it could not be read. The command exits with 1
     for the last three. No data is modified, and nothing is signed.
 
-    Set DAGSTER_HOME to the same value that your runs use. The command also works on a worker, for the assets that
+    Under Dagster, set DAGSTER_HOME to the same value
+    that your runs use. The command also works on a worker, for the assets that
     the worker's token covers.
     """
     from comity.node.client.connections import read_worker_access
 
-    project = locate_project(file, module)
+    project = locate_project(file, module, dbt, target=target, vars=variables)
     is_worker = at.home is None and read_worker_access() is not None
     home = "" if is_worker else str(at.load_signing_context().home.path)
     report: InspectionReport = run_entry_point(

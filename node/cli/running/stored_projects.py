@@ -18,7 +18,9 @@ ENTRY_POINT_GROUP: Final = "comity.adoption"
 SelectionArgument = Annotated[
     str,
     declare_argument(
-        "SELECTION", "The assets, in Dagster's asset selection syntax, such as '*', patients, or group:raw."
+        "SELECTION",
+        "The assets, in Dagster's asset selection syntax, such as '*', patients, or group:raw."
+        " In a plain dbt project, comma-separated names, which may contain * or start with +.",
     ),
 ]
 FileOption = Annotated[
@@ -33,6 +35,12 @@ FileOption = Annotated[
 ModuleOption = Annotated[
     str, declare_option("MODULE", "Module that contains the Dagster definitions.", "--module", "-m")
 ]
+DbtOption = Annotated[
+    Path | None,
+    declare_option("DIR", "Plain dbt project. Defaults to the project in the current directory.", "--dbt"),
+]
+TargetOption = Annotated[str, declare_option("NAME", "dbt target to use in a plain dbt project.")]
+VarsOption = Annotated[str, declare_option("YAML", "dbt variables to use in a plain dbt project.", "--vars")]
 PurposeOption = Annotated[
     str,
     declare_option(
@@ -41,8 +49,27 @@ PurposeOption = Annotated[
 ]
 
 
-def locate_project(file: Path | None, module: str) -> dict[str, Any]:
-    """Return the entry point's options for the given file or module, or for the project in the current directory."""
+def locate_project(file: Path | None, module: str, dbt: Path | None, **dbt_options: str) -> dict[str, Any]:
+    """Return the entry point's options for the given project, or for the one in the current directory."""
+    from comity.node.dev.dbt_project import PROJECT_FILE, find_dbt_project
+
+    options = [f"--{name}={value}" for name, value in dbt_options.items() if value]
+    folder = None if file or module else find_dbt_project(dbt)
+    if dbt is None and not options:
+        try:
+            return _locate_dagster_project(file, module)
+        except ConfigError:
+            if folder is None:
+                raise
+    if folder is None:
+        raise ConfigError(
+            f"--dbt, --target, and --vars need a directory with a {PROJECT_FILE}, and can't be combined with --file"
+            " or --module."
+        )
+    return {"dbt": str(folder), "dbt_options": options}
+
+
+def _locate_dagster_project(file: Path | None, module: str) -> dict[str, Any]:
     from comity.node.dev.project import find_project
 
     advice = "Specify the project with either --file definitions.py or --module package.definitions."
@@ -59,17 +86,22 @@ def locate_project(file: Path | None, module: str) -> dict[str, Any]:
     except ConfigError as exc:
         raise ConfigError(
             f"The current directory doesn't contain a single Dagster project. {advice}"
+            " For a plain dbt project, use --dbt DIR."
         ) from exc
     return {"file": project.file, "module": project.module, "search": [*project.search, str(Path.cwd())]}
 
 
 def run_entry_point(name: str, options: Mapping[str, Any]) -> Any:
-    """Run a function of the Dagster integration, and return its report. The project's own output goes to stderr.
+    """Run a function of the dbt or Dagster integration, and return its report. The project's output goes to stderr.
 
     The function is loaded through an entry point, because the node must not import Dagster.
     """
     from importlib.metadata import entry_points
 
+    from comity.node.dev.dbt_project import load_dbt_function
+
+    if options.get("dbt"):
+        return load_dbt_function(name)(options, print_to_stderr)
     entries = list(entry_points(group=ENTRY_POINT_GROUP, name=name))
     if not entries or find_spec("dagster") is None:
         raise ConfigError(

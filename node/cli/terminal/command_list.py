@@ -22,6 +22,7 @@ GROUPS: Final = {
         "pool": "Run a query at all sites and pool the results.",
     },
     "Run pipelines": {
+        "dbt": "Run dbt with your policy enforced.",
         "exec": "Run any command as a governed step.",
         "adopt": "Add existing data to the lineage.",
         "inspect": "Check stored data against its records.",

@@ -53,6 +53,7 @@ def register_command(
     per_coalition: bool = False,
     former_name: str = "",
     option_help: Mapping[str, str] | None = None,
+    forwards_arguments: bool = False,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Return a decorator that registers a CLI command in `group`.
 
@@ -65,6 +66,7 @@ def register_command(
             one. This is never done with `--json`.
         former_name: an earlier name of the command. It still works, but is not listed in help.
         option_help: command-specific help text for the options that commands share, by field name, such as `coalition`.
+        forwards_arguments: whether unknown options, and everything after the first argument, are for another program.
     """
     examples_text = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
@@ -73,7 +75,10 @@ def register_command(
             _wrap_for_each_coalition(function) if per_coalition else function, option_help or {}
         )
         epilog = f"[bold]Examples[/bold]\n\n{examples_text}\n\n{statuses}"
-        group.command(name, cls=_CommandWithAliases, epilog=epilog)(run)
+        settings = (
+            {"ignore_unknown_options": True, "allow_interspersed_args": False} if forwards_arguments else None
+        )
+        group.command(name, cls=_CommandWithAliases, epilog=epilog, context_settings=settings)(run)
         if former_name:
             group.command(former_name, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
         return run

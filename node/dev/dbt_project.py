@@ -1,0 +1,36 @@
+"""Finds a plain dbt project, and loads the functions that work on it without importing `steps`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+
+ENTRY_POINT_GROUP: Final = "comity.dbt"
+PROJECT_FILE: Final = "dbt_project.yml"
+_REQUIRED_PACKAGES: Final = ("dbt_common", "pandas", "pyarrow", "sqlglot")
+
+
+def find_dbt_project(path: Path | None = None) -> Path | None:
+    """Return the dbt project in `path`, which defaults to `DBT_PROJECT_DIR` or the current directory, if it has one."""
+    folder = path or Path(os.environ.get("DBT_PROJECT_DIR", ""))
+    folder = folder.parent if folder.name == PROJECT_FILE else folder
+    return folder.resolve() if (folder / PROJECT_FILE).is_file() else None
+
+
+def load_dbt_function(name: str) -> Callable[..., Any]:
+    """Load an entry point of `steps/dbt_command/`, or raise `ConfigError` if the `dbt` extra isn't installed."""
+    from importlib.metadata import entry_points
+
+    entries = list(entry_points(group=ENTRY_POINT_GROUP, name=name))
+    if not entries or not all(map(find_spec, _REQUIRED_PACKAGES)):
+        raise ConfigError(
+            "A dbt project requires the `dbt` extra. Install it in the same environment as your dbt adapter:",
+            command="pip install '/path/to/comity[dbt]'",
+        )
+    function: Callable[..., Any] = entries[0].load()
+    return function

@@ -1,0 +1,145 @@
+"""Starts the permitted models of a `comity dbt` command, and records each one that dbt builds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest
+from comity.node.client.stored_data_schemas import PartitionName
+from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.steps.dbt.file_writes import warn_about_dbt_writes
+from comity.steps.dbt.governed_models import PermitEnforcer
+from comity.steps.dbt.internals import (
+    check_parsed_manifest,
+    disable_continue_on_error,
+    install_enforcement_hooks,
+)
+from comity.steps.dbt.relation_rules import RelationRules
+from comity.steps.dbt.step_models import DbtModels, fetch_step_relations
+from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.lifecycle.errors import StepRefused, WriteRefused, translate_store_errors
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
+from comity.steps.storage.interfaces import AssetPartition
+
+
+def build_refusal(cause: CodedReason) -> StepRefused:
+    return StepRefused(cause.message, [cause])
+
+
+def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
+    """Have the node record that the permitted models are starting, and make dbt enforce their permits.
+
+    Raises:
+        `StepError`: if no model may be built with this target, these inputs, or these source files.
+    """
+    found = {name: step.find_output(name, "") for name in models.ids}
+    outputs = {name: output for name, output in found.items() if output and output.mode in PERMITTED_OUTCOMES}
+    models.set_plan(outputs.values(), step.request.sources if step.response.holds_sources else None)
+    models.load_relations(step, task.project.models)
+    if cause := RelationRules(models.plan.relations).find_destination_problem(task.relations.values()):
+        raise build_refusal(cause)
+    if outputs:
+        for name, output in outputs.items():
+            _check_model(task, step, name, output)
+        _collect_input_facts(task, step, models)
+        step.start(
+            list(outputs.values()),
+            has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
+        )
+    values = next((output.values for output in step.response.outputs), None)
+    enforcer = PermitEnforcer(replace(models.plan, values=values))
+    if problem := check_parsed_manifest(enforcer, task.manifest):
+        raise build_refusal(CodedReason("context_drifted", message=problem))
+    enforcer.load_manifest(task.manifest)
+    disable_continue_on_error(task.manifest, task.relations)
+    install_enforcement_hooks(enforcer)
+
+
+def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:
+    """Refuse a permit that dbt can't comply with, and warn about a model that seems to send its data elsewhere."""
+    project, node, way = task.project, task.project.get_node(name), step.response.way
+    if way != "staged":
+        text = (
+            f"{name} must be kept separate from production data (execution mode {way}), which dbt can't do."
+        )
+        raise build_refusal(CodedReason("not_kept_apart", {"way": way}, message=text))
+    if get_dbt_subject_column(project.manifest, project.ids[name]) is not None:
+        text = f"{name} declares a subject column, but Comity cannot index a dbt model. Write it with comity.step."
+        raise build_refusal(CodedReason("subjects_not_indexed", message=text))
+    reason = suggest_export(
+        name, group=project.get_group(name), folder=get_dbt_folder(node), schema=get_dbt_schema(node)
+    )
+    step.exports.warn_if_location_suggests_export(output, reason)
+    warn_about_dbt_writes(
+        step.exports, output, project.manifest, node, is_unread=name not in project.read_assets
+    )
+    if project.is_view(name):
+        step.view_outputs[output.asset] = project.parents[name]
+
+
+def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
+    """Hash the tables whose records have gaps, because without an event log nothing else can close or prove a gap."""
+    project, facts = task.project, step.input_facts
+    inputs = [spec.asset for spec in step.request.inputs if step.should_verify_input(spec.asset)]
+    retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
+    names = [PartitionName(name) for name in (*inputs, *retained) if name in project.models]
+    lost: list[str] = []
+    for recorded in fetch_step_relations(step, RelationsRequest(inputs=names, with_gaps=True)).inputs:
+        if not recorded.gaps or recorded.is_elsewhere(task.get_relation(project.ids[recorded.asset])):
+            continue
+        if recorded.asset not in models.ids:
+            _verify_input(task, step, recorded)
+        elif not facts.is_waived and _has_lost_rows(task, recorded):
+            lost.append(recorded.asset)
+    models.require_full_refresh(lost)
+    facts.unhashed = set(inputs).difference(asset for asset, _ in step.reads)
+    facts.writes = {name: project.collect_write_evidence(name) for name in inputs} | facts.writes
+
+
+def _verify_input(task: DbtTask, step: StepLifecycle, recorded: InputRelation) -> None:
+    """Count a matching hash as a verified read, and a table that has changed across a restore as a lost write."""
+    content = task.hash_table(task.project.ids[recorded.asset]) if recorded.digest else None
+    if content is None:
+        return
+    if content.digest == recorded.digest:
+        step.read_input(ProjectStoreInput(recorded.asset, lambda _: (content, UNREAD)), "")
+    elif "restore" in recorded.gaps:
+        evidence = task.project.collect_write_evidence(recorded.asset)
+        step.input_facts.writes[recorded.asset] = replace(
+            evidence, lost_writes=[PartitionName(recorded.asset)]
+        )
+
+
+def _has_lost_rows(task: DbtTask, recorded: InputRelation) -> bool:
+    """Check whether an incremental model has rows from a build that a restore lost, and warn if that is unknown."""
+    if {"restore", "lost_write"}.isdisjoint(recorded.gaps):
+        return False
+    if recorded.digest and (content := task.hash_table(task.project.ids[recorded.asset])):
+        return content.digest != recorded.digest
+    log_to_dbt(
+        f"The node was restored after the latest record of {recorded.asset}, so the table may have rows whose classes"
+        " were lost. If its SQL or an upstream model's has changed since the backup, build it with --full-refresh."
+    )
+    return "lost_write" in recorded.gaps
+
+
+def record_model(step: StepLifecycle, models: DbtModels, name: str) -> NewVersion | None:
+    """Have the node record a model that dbt has built. Return `None` if dbt had no batch to build.
+
+    Raises:
+        `StepError`: if the node doesn't record the model.
+    """
+    if (build_result := models.get_build_result(name)) is None:
+        return None
+    with translate_store_errors(WriteRefused, f"{name} was built but not recorded", step.response):
+        (version,) = models.prepare_output(step, [AssetPartition.from_name(name, "")], build_result).write()
+    models.warn_about_stored_failures(step, name)
+    for level, message in iter_withheld_log_messages(name, [version]):
+        log_to_dbt(message, level)
+    return version

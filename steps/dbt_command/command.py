@@ -1,0 +1,153 @@
+"""The entry point of `comity dbt`, which patches dbt's command line to call a `GovernedRun`, and then runs it."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.client.version_responses import DbtReport
+from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
+from comity.protocol.errors import ConfigError
+from comity.steps.dbt.internals import patch_method, require_supported_dbt
+from comity.steps.dbt.model import get_dbt_error_class
+from comity.steps.dbt.plan import GOVERNED_VARIABLE
+from comity.steps.dbt_command.decision import CommandOptions
+from comity.steps.dbt_command.governed_run import GovernedRun
+from comity.steps.dbt_command.task import DbtTask
+from comity.steps.evidence.measurement import CodeMeasurement, measure_code
+from comity.steps.node_access.node_location import resolve_project_node, should_use_local_node
+from comity.steps.node_access.preview_selection import detect_preview
+
+GOVERNED_COMMANDS: Final = ("build", "run", "seed", "snapshot", "test", "retry")
+UNCHANGED_COMMANDS: Final = (
+    "clean", "compile", "debug", "deps", "docs", "init", "list", "ls", "parse", "run-operation", "show", "source",
+)  # fmt: skip
+"""The commands that build no models. Any other command, including one that a later dbt adds, is refused."""
+
+_ADDITIONAL_APIS: Final = {
+    "dbt.parser.manifest": ("ManifestLoader.load(self)",),
+    "dbt.task.base": (
+        "BaseRunner.safe_run(self, ...)",
+        "BaseRunner.error_result(self, node, message, start_time, timing_info)",
+    ),
+    "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
+    "dbt_common.events.types": ("Note",),
+    "dbt_common.invocation": ("get_invocation_id",),
+}
+
+
+def run_dbt_command(arguments: list[str], home: Path | None, **options: Any) -> DbtReport:
+    """Run a dbt command under its permits. This patches dbt, so a process can do it only once.
+
+    Args:
+        home: The node directory, or `None` to find the node as any other step does.
+        options: The other fields of `CommandOptions`.
+
+    Raises:
+        `ConfigError`: if the installed dbt or the subcommand isn't supported, or the node's variables are invalid.
+    """
+    with pause_gc():
+        require_supported_dbt()
+        require_supported_dbt(_ADDITIONAL_APIS)
+        tune_gc_for_dbt()
+    hooks, cli = _CommandHooks(home, options), import_module("dbt.cli.main").cli
+    for name, command in cli.commands.items():
+        if name not in UNCHANGED_COMMANDS:
+            command.callback = partial(hooks.run_subcommand, name, command.callback)
+    # dbt also reads its arguments from here, and saves them in its artifacts.
+    sys.argv, status = ["dbt", *arguments], 0
+    try:
+        cli(arguments, prog_name="comity dbt")
+    except SystemExit as exc:
+        status = exc.code if isinstance(exc.code, int) else int(exc.code is not None)
+    return hooks.build_report(status)
+
+
+def _explain_refused_command(name: str) -> str:
+    reason = (
+        "it copies tables without applying their permits"
+        if name == "clone"
+        else "Comity doesn't know what it writes"
+    )
+    return f"Cannot run `dbt {name}`, because {reason}. Use `comity dbt build`."
+
+
+class _CommandHooks:
+    def __init__(self, home: Path | None, options: Mapping[str, Any]) -> None:
+        self._home, self._options = home, options
+        self._code: list[CodeMeasurement] = []
+        self._run: GovernedRun | None = None
+        self._run_id = ""
+
+    def run_subcommand(self, name: str, callback: Callable[..., Any], /, **flags: Any) -> Any:
+        if name not in GOVERNED_COMMANDS:
+            raise ConfigError(_explain_refused_command(name))
+        is_trial = detect_preview(os.environ) or (self._home is None and should_use_local_node())
+        os.environ[GOVERNED_VARIABLE] = "" if is_trial else "1"
+        patch_method(import_module("dbt.parser.manifest").ManifestLoader, "load", self._parse_project)
+        patch_method(
+            import_module("dbt.task.runnable").GraphRunnableTask, "execute_with_hooks", self._execute_task
+        )
+        patch_method(import_module("dbt.task.base").BaseRunner, "safe_run", self._run_node)
+        return callback(**flags)
+
+    def _parse_project(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        """Hash the project before dbt reads it. The start checks the hash again, so it describes what dbt parsed."""
+        try:
+            self._code.append(measure_code(Path(arguments["self"].root_project.project_root).resolve()))
+        except ConfigError as exc:
+            raise get_dbt_error_class()(f"Comity: {exc}") from exc
+        return original()
+
+    def _execute_task(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        # `dbt retry` repeats whichever command ran last.
+        if isinstance(arguments["self"], import_module("dbt.task.clone").CloneTask):
+            raise get_dbt_error_class()(f"Comity: {_explain_refused_command('clone')}")
+        if arguments["self"].args.WHICH not in GOVERNED_COMMANDS:
+            return original()
+        with ExitStack() as stack:
+            try:
+                task = DbtTask(arguments["self"], arguments["selected_uids"])
+                node = resolve_project_node(self._home, task.project.root, notebook=False)
+                self._run, self._run_id = (
+                    GovernedRun(task, CommandOptions(node, **self._options)),
+                    task.invocation_id,
+                )
+                self._run.begin(self._code[-1], stack)
+            except ConfigError as exc:
+                raise get_dbt_error_class()(f"Comity: {exc}") from exc
+            return original()
+
+    def _run_node(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        """Run and record one of dbt's nodes, or fail it as dbt would, so that it appears in `run_results.json`."""
+        runner: Any = arguments["self"]
+        if self._run is None or isinstance(
+            arguments["self"], import_module("dbt.task.run").MicrobatchBatchRunner
+        ):
+            return original()
+        started_at, timing = time.time(), list[object]()
+        if (error := self._run.find_stop(runner.node)) is None:
+            result = original()
+            if (
+                error := self._run.record_result(result.node, str(result.status), result.message or "")
+            ) is None:
+                return result
+            timing = result.timing
+        return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)
+
+    def build_report(self, status: int) -> DbtReport:
+        error, response = (self._run.error, self._run.response) if self._run else (None, None)
+        return DbtReport(
+            status=status,
+            run=self._run_id,
+            outcome=error.outcome if error else response.outcome if response else "ungoverned",
+            intent=response.intent if response else "",
+            models=self._run.describe_models() if self._run else {},
+        )

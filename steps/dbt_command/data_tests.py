@@ -1,0 +1,84 @@
+"""Records the result of each dbt data test for the version that it read, so that a failure blocks that version."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
+
+from comity.node.client import CheckRequest, NodeError, ReadRequest
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest
+from comity.node.client.stored_data_schemas import PartitionName
+from comity.steps.dbt.internals import SKIPPED_TEST_PREFIX
+from comity.steps.dbt.relations import iter_read_relations
+from comity.steps.dbt.step_models import fetch_step_relations
+from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.lifecycle.check_results import send_check_result
+from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.storage.interfaces import UNBOUND
+
+
+class DataTestReporter:
+    """Reports the tests of one command. `written` has the record ID of each asset that the command has built."""
+
+    def __init__(self, task: DbtTask, step: StepLifecycle, written: Mapping[str, str]) -> None:
+        self._task, self._step, self._written = task, step, written
+        self._hash_table = cache(task.hash_table)
+        unbuilt = task.project.list_names(set(task.tests.values()).difference(task.relations))
+        request = RelationsRequest(inputs=list(map(PartitionName, unbuilt)))
+        self._earlier = {recorded.asset: recorded for recorded in fetch_step_relations(step, request).inputs}
+
+    def report_result(self, test: Any, status: str, message: str) -> None:
+        """Record the result of a test, given its compiled dbt node.
+
+        Raises:
+            `StepError`: if the node can't record a failure.
+        """
+        model = self._task.tests.get(test.unique_id)
+        if model is None or message.startswith(SKIPPED_TEST_PREFIX):
+            return
+        name = self._task.project.tables[model].asset
+        version, recorded = self._written.get(name), self._earlier.get(name)
+        # A test that couldn't run says nothing about a version that was already in use.
+        if recorded is not None and status != "error" and self._has_read_version(test, model, recorded):
+            version = recorded.actuation
+        if version is not None:
+            request = CheckRequest(
+                name,
+                version,
+                test.name,
+                status == "pass",
+                severity="warn" if status == "warn" else "error",
+                realm=self._step.response.apart,
+            )
+            send_check_result(self._step.client, request, log_to_dbt)
+        elif status == "fail" and (recorded is not None or self._step.client.is_worker):
+            log_to_dbt(
+                f"Test {test.name} failed, but the result was not recorded, because Comity can't confirm that it read"
+                f" the latest version of {name}. Use `comity dbt build`, or block it with `comity invalidate`."
+            )
+
+    def _has_read_version(self, test: Any, model: str, recorded: InputRelation) -> bool:
+        """Check whether a test has read the version that was the latest when this command started."""
+        task = self._task
+        is_deferred = any(
+            parent == model and defers
+            for parent, _, defers in iter_read_relations(task.adapter, task.manifest, test)
+        )
+        if (
+            is_deferred
+            or recorded.is_elsewhere(task.get_relation(model))
+            or not (recorded.relation or recorded.digest)
+        ):
+            return False
+        if (content := self._hash_table(model) if recorded.digest else UNBOUND) is None:
+            return False
+        request = ReadRequest(
+            "", recorded.asset, content.digest, content.size, to_check=True, realm=self._step.response.apart
+        )
+        try:
+            response = self._step.client.verify_input(request)
+        except NodeError as exc:
+            raise translate_node_error(ReadRefused, f"Cannot verify {recorded.asset}", exc) from exc
+        return response.admitted and response.actuation == recorded.actuation

@@ -1,0 +1,162 @@
+"""Requests the decision on the models that a dbt command has selected, and explains why a model isn't permitted."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from typing import Final
+
+from comity.node.client import (
+    InputSpec,
+    NodeError,
+    NodeUnreachableError,
+    StepRequest,
+    StepResponse,
+    WorkerAccess,
+)
+from comity.node.client.connections import resolve_outage_wait
+from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
+from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from comity.steps.lifecycle.errors import (
+    DENIAL_ERRORS,
+    StepDeferred,
+    StepError,
+    StepRefused,
+    build_node_access_error,
+)
+from comity.steps.lifecycle.permit_requests import (
+    INTENT_ID_CHARS,
+    RUNNABLE_OUTCOMES,
+    WAIT_SLICE_S,
+    build_not_permitted_error,
+    build_submission_error,
+    format_reasons,
+    request_decision,
+)
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.governed_assets import is_in_audit_mode, may_be_governed
+from comity.steps.node_access.launch_tickets import attach_authorization
+from comity.steps.node_access.node_location import NodeLocation, create_node_client
+from comity.steps.node_access.retrying_client import RetryingClient
+
+ORCHESTRATOR: Final = "dbt"
+_RETRY_HINT: Final = (
+    "Once that requirement is met, run `comity dbt retry`. An approval is valid only for the same models with the same"
+    " inputs, so a run that rebuilds the inputs needs new approvals."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CommandOptions:
+    """The options of `comity dbt`. `is_waived` stands for `--unbound-reads allow`."""
+
+    node: NodeLocation | None
+    purpose: str
+    credential: str
+    ticket: str | None
+    wait_s: float
+    is_waived: bool
+
+
+def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepLifecycle | None:
+    """Return the command as a step that may run, or `None` if the node fails but the command doesn't need it.
+
+    Raises:
+        `StepError`: if all models are refused or still deferred, or a required decision can't be obtained.
+    """
+    project = task.project
+    outputs = project.list_names(task.relations)
+
+    def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
+        intent = response.intent[:INTENT_ID_CHARS]
+        log_to_dbt(f"Waiting up to {remaining_s:.0f} s for {needs} (intent {intent}).", logging.INFO)
+
+    try:
+        client = RetryingClient(
+            create_node_client(options.node), resolve_outage_wait(options.wait_s), notify=log_to_dbt
+        )
+        request, started_at = _build_request(task, code, options), client.clock()
+        response = request_decision(client, request, options.wait_s, log_wait, code.root)
+    except (NodeUnreachableError, ConfigError) as exc:
+        # A worker has no local list of governed assets.
+        upstream = project.list_ancestors([*task.relations, *task.tests.values()])
+        if isinstance(options.node, WorkerAccess) or may_be_governed(options.node, outputs, upstream):
+            raise build_node_access_error("Cannot get a decision on the selected models", exc) from exc
+        log_to_dbt(f"No policy is enforced for the selected models, so dbt runs without a decision: {exc}")
+        return None
+    except NodeError as exc:
+        if isinstance(exc, DENIAL_ERRORS) or not is_in_audit_mode(options.node, outputs):
+            raise build_submission_error(project.name, exc) from exc
+        log_to_dbt(f"The selected models are in audit mode, so dbt runs without a decision: {exc}")
+        return None
+    if response.outcome not in RUNNABLE_OUTCOMES:
+        raise build_not_permitted_error(project.name, response, client.clock() - started_at, _RETRY_HINT)
+    if outputs:
+        _warn_about_declarations(task, client)
+    return StepLifecycle(client, request, response, code, wait_max_s=options.wait_s)
+
+
+def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepRequest:
+    project = task.project
+    project.require_distinct_names(task.relations)
+    outputs = project.list_names(task.relations)
+    parents = {parent for name in outputs for parent in project.parents[name]}.difference(outputs)
+    checks = (
+        f"{project.tables[model].asset}:{task.manifest.nodes[test].name}"
+        for test, model in task.tests.items()
+    )
+    request = StepRequest(
+        orchestrator=ORCHESTRATOR,
+        run=task.invocation_id,
+        # The names don't depend on the subcommand, so that an approval also applies to a retry.
+        step=project.name,
+        job=project.name,
+        code=code.digest,
+        outputs=list(map(project.build_output_spec, outputs)),
+        inputs=[
+            InputSpec(name)
+            for name in (sorted(parents) if outputs else project.list_names(task.tests.values()))
+        ],
+        checks=sorted(checks),
+        purpose=options.purpose,
+        context=measure_context(code),
+        wait_s=min(options.wait_s, WAIT_SLICE_S),
+        configuration=task.hash_configuration(),
+        sources=project.list_source_files(outputs) if outputs else None,
+    )
+    return attach_authorization(request, options.credential, options.ticket, options.node)
+
+
+def _warn_about_declarations(task: DbtTask, client: RetryingClient) -> None:
+    request = DbtDeclarationsRequest(task.invocation_id, read_dbt_declarations(task.project.manifest))
+    try:
+        warnings = client.check_dbt_declarations(request)
+    except NodeError as exc:
+        warnings = [f"The dbt project's class declarations could not be compared with the policy: {exc}"]
+    for warning in warnings:
+        client.warn(warning)
+
+
+def explain_omitted_models(response: StepResponse) -> dict[str, StepError]:
+    """Return the error for each asset that a decision refuses, or leaves waiting while it permits the others."""
+    errors, waiting = dict[str, StepError](), {output.asset for output in response.left_waiting}
+    for output in response.left_out:
+        name = AssetName.from_id(output.asset).path
+        if output.asset in waiting:
+            text = (
+                f"{name} is deferred. It is waiting for {format_reasons(output.needs or output.causes)}. To request"
+                " that, run `comity dbt retry`."
+            )
+            errors[name] = StepDeferred(
+                text, output.causes, replace(response, outcome="defer", needs=output.needs), is_local=False
+            )
+        elif response.outcome not in ("defer", "held"):
+            causes = output.causes or response.causes
+            errors[name] = StepRefused(
+                f"{name} was refused: {format_reasons(causes)}.", causes, is_local=False
+            )
+    return errors

@@ -1,0 +1,174 @@
+"""Follows one `comity dbt` command from its decision to its records, and decides which of dbt's nodes must fail."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any
+
+from comity.node.client import CodedReason, NodeError, RefusalRequest, StepResponse
+from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.stored_data_client import fetch_relations
+from comity.node.client.version_responses import DbtModelReport
+from comity.steps.dbt.exports import record_audit_mode_columns
+from comity.steps.dbt.internals import install_build_observer
+from comity.steps.dbt.relation_rules import RelationRules
+from comity.steps.dbt.step_models import DbtModels
+from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
+from comity.steps.dbt_command.data_tests import DataTestReporter
+from comity.steps.dbt_command.decision import CommandOptions, explain_omitted_models, request_permits
+from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.evidence.measurement import CodeMeasurement
+from comity.steps.lifecycle.errors import NodeUnavailable, StepError, build_node_access_error
+from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
+from comity.steps.lifecycle.permit_requests import report_refusal
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.preview_selection import detect_preview
+from comity.steps.node_access.retrying_client import RetryingClient
+
+
+class GovernedRun:
+    """The state of one dbt command. dbt calls `find_stop` and `record_result` from several threads.
+
+    Attributes:
+        error: The error that keeps all remaining models from being built, if there is one.
+    """
+
+    def __init__(self, task: DbtTask, options: CommandOptions) -> None:
+        self._task, self._options, self._lock = task, options, threading.Lock()
+        self._names = {model: task.project.tables[model].asset for model in task.relations}
+        self._models = DbtModels({name: model for model, name in self._names.items()})
+        self._step: StepLifecycle | None = None
+        self._tests: DataTestReporter | None = None
+        self._independent_tests: set[str] = set()
+        self._stops: dict[str, StepError] = {}
+        self._written: dict[str, str] = {}
+        self._statuses: dict[str, str] = {}
+        self.error: StepError | None = None
+
+    @property
+    def response(self) -> StepResponse | None:
+        return self._step.response if self._step else self.error.answer if self.error else None
+
+    def begin(self, code: CodeMeasurement, stack: ExitStack) -> None:
+        """Get the decision, and start the permitted models. Closing `stack` reports those that weren't recorded."""
+        try:
+            self._step = step = request_permits(self._task, code, self._options)
+            if step is not None:
+                stack.callback(self._report_stops, step)
+                stack.enter_context(step.client.summarize_warnings())
+                self._start(step)
+            elif self._names and (preview := detect_preview(os.environ)):
+                text = (
+                    f"Without a decision, Comity can't check that {preview} overwrites no production table."
+                )
+                raise build_refusal(CodedReason("preview_not_apart", {"realm": preview}, message=text))
+        except StepError as error:
+            self.error = error
+            self._task.disable_hooks()
+            if self._step is None and self._names and not isinstance(error, NodeUnavailable):
+                self._start_independent_tests(code)
+        if self.response is not None:
+            self._stops = explain_omitted_models(self.response) | self._stops
+
+    def _start(self, step: StepLifecycle) -> None:
+        step.input_facts.is_waived = self._options.is_waived
+        self._tests = DataTestReporter(self._task, step, self._written)
+        if step.has_permit or not self._names:
+            start_models(self._task, step, self._models)
+            step.client.enable_retries(log_to_dbt)
+        else:
+            self._start_without_permits(step)
+
+    def _start_independent_tests(self, code: CodeMeasurement) -> None:
+        """Let the inputs' tests run although no model may, because a pass may clear what blocks the models."""
+        task = self._task.select_independent_tests()
+        with suppress(StepError):
+            if task.tests and (step := request_permits(task, code, self._options)):
+                self._tests = DataTestReporter(task, step, {})
+                start_models(task, step, DbtModels({}))
+                self._independent_tests.update(task.tests)
+
+    def _start_without_permits(self, step: StepLifecycle) -> None:
+        """Let dbt build ungoverned models and those in audit mode, unless that would replace a protected table."""
+        request = RelationsRequest(list(self._models.ids), realm=detect_preview(os.environ))
+        try:
+            rules = RelationRules(fetch_relations(step.client, request), self._task.project.models)
+        except NodeError as exc:
+            raise build_node_access_error("Cannot look up the tables of the selected models", exc) from exc
+        for model, relation in self._task.relations.items():
+            if cause := rules.find_preview_problem(relation) or rules.find_lost_protection(
+                self._names[model], model, relation, None
+            ):
+                raise build_refusal(cause)
+        exports = (build_audit_mode_export(step.response, name) for name in self._models.ids)
+        self._models.set_audit_plan(filter(None, exports))
+        install_build_observer(partial(record_audit_mode_columns, self._models.plan))
+
+    def find_stop(self, node: Any) -> StepError | None:
+        """Return the reason why dbt must not run one of its nodes, or `None` if it may."""
+        if node.is_ephemeral_model or node.unique_id in self._independent_tests:
+            return None
+        return self._stops.get(self._names.get(node.unique_id, ""), self.error)
+
+    def record_result(self, node: Any, status: str, message: str) -> StepError | None:
+        """Record a built model or a test's result, and return the error with which that node must fail, if any."""
+        name = self._names.get(node.unique_id, "")
+        with self._lock:
+            try:
+                if name and status == "success" and self._step is not None:
+                    self._record_model(self._step, name)
+                elif self._tests is not None:
+                    self._tests.report_result(node, status, message)
+            except StepError as error:
+                if isinstance(error, NodeUnavailable):
+                    # Every further model would replace a table without getting a record.
+                    self.error = error
+                if name:
+                    self._stops[name] = error
+                return error
+            self._statuses[name] = status
+        return None
+
+    def _record_model(self, step: StepLifecycle, name: str) -> None:
+        if step.has_permit:
+            if version := record_model(step, self._models, name):
+                self._written[name] = version.actuation
+        elif (result := self._models.get_build_result(name)) and result.returned is not None:
+            send_audit_column_report(step.client, step.request, result.returned)
+
+    def _report_stops(self, step: StepLifecycle) -> None:
+        """Tell the node why permitted models weren't recorded, for `comity why` and audit reports."""
+        local = {name: error for name, error in self._stops.items() if error.is_local}
+        if len(step.recorded_outputs) < len(self._models.plan.models):
+            by_asset = {name: [cause.code] for name, cause in self._models.get_refusals().items()}
+            by_asset |= {name: error.codes for name, error in local.items()}
+            step.report_failure(self.error.codes if self.error else (), by_asset)
+        client = RetryingClient(step.client, 0.0)
+        self._models.report_refusals(step, client, step.name)
+        for name, error in local.items():
+            report_refusal(
+                client, RefusalRequest(step.request.run, step.name, [name], str(error), error.codes)
+            )
+        if self.error is not None and self.error.is_local:
+            step.report_stop(str(self.error), self.error.codes)
+
+    def describe_models(self) -> dict[str, DbtModelReport]:
+        reports, refusals = dict[str, DbtModelReport](), self._models.get_refusals()
+        for name, model in sorted(self._models.ids.items()):
+            status = self._statuses.get(name)
+            error = (
+                build_refusal(refusals[name])
+                if name in refusals
+                else self._stops.get(name, None if status else self.error)
+            )
+            reports[name] = DbtModelReport(
+                unique_id=model,
+                status=error.outcome if error else status or "skipped",
+                record=self._written.get(name, ""),
+                causes=error.codes if error else [],
+                needs=[need.code for need in error.needs] if error else [],
+            )
+        return reports

@@ -1,0 +1,109 @@
+"""Has dbt parse a plain project in a subprocess, and describes the project's assets for `comity init`."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+from comity.node.client.export_detection import (
+    ProjectAsset,
+    get_dbt_folder,
+    get_dbt_schema,
+    is_outside_exposure,
+)
+from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.steps.dbt.discovery import (
+    extract_sql_identifiers,
+    has_no_query,
+    list_declared_columns,
+    list_selected_columns,
+    read_dbt_targets,
+)
+from comity.steps.dbt.file_writes import find_dbt_writes
+from comity.steps.dbt.inspection_messages import TableRequest
+from comity.steps.dbt.inspection_process import InspectionProcess
+from comity.steps.dbt_command.project import DbtProject
+
+
+def parse_project(
+    root: Path, options: Sequence[str], stack: ExitStack
+) -> tuple[DbtProject, InspectionProcess]:
+    """Return a project, and the dbt process that can read its tables. Parsing doesn't connect to the warehouse.
+
+    Raises:
+        `ConfigError`: if dbt can't parse the project.
+    """
+    profiles = [f"--profiles-dir={folder}"] if (folder := _find_profiles_dir()) else []
+    process = InspectionProcess(root, [f"--project-dir={root}", *profiles, *options], stack)
+    response = process.send(TableRequest("manifest", ""))
+    if response.manifest is None:
+        raise ConfigError(f"Cannot parse the dbt project in {root}. {response.error}")
+    return DbtProject(root, response.manifest), process
+
+
+def _find_profiles_dir() -> str:
+    """Return the directory that dbt would choose because of the current directory, which the subprocess leaves."""
+    folder = os.environ.get("DBT_PROFILES_DIR") or ("." if Path("profiles.yml").is_file() else "")
+    return str(Path(folder).resolve()) if folder else ""
+
+
+def describe_project(root: Path, *, traces: bool) -> dict[str, Any]:
+    """Return the fields of a `CodeLocationSummary`. With `traces`, each model's SQL is parsed for its columns."""
+    with ExitStack() as stack:
+        project, _ = parse_project(root, (), stack)
+    return {
+        "tables": tuple(sorted(_iter_assets(project, traces=traces), key=lambda table: table.asset)),
+        "read": tuple(sorted(map(unescape_asset_names, project.ids.keys() - project.models.keys()))),
+        "dbt": tuple(read_dbt_declarations(project.manifest)),
+        "dbt_targets": (read_dbt_targets(str(root), _find_profiles_dir()),),
+    }
+
+
+def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]:
+    exposures = defaultdict[str, dict[str, bool]](dict)
+    for exposure in project.manifest["exposures"].values():
+        for name in project.list_names(exposure["depends_on"]["nodes"]):
+            exposures[name][exposure["name"]] = is_outside_exposure(exposure)
+    by_model: dict[str, Sequence[str]] = {}
+    for name in _sort_models(project):
+        node, documented = project.get_node(name), list(project.tables[project.ids[name]].columns)
+        (declared, is_complete), identifiers = (
+            list_declared_columns(node, documented),
+            extract_sql_identifiers(node),
+        )
+        selected = list_selected_columns(project.manifest, node, by_model, documented) if traces else []
+        by_model[node["name"]] = declared if is_complete else selected
+        yield ProjectAsset(
+            unescape_asset_names(name),
+            project.get_group(name),
+            columns=declared if is_complete else (),
+            mentioned=() if is_complete else sorted({*declared, *identifiers}),
+            parents=list(map(unescape_asset_names, project.parents[name])),
+            traced=bool(identifiers),
+            tableless=has_no_query(node),
+            folder=get_dbt_folder(node),
+            schema=get_dbt_schema(node),
+            file_writes=[write.call for write in find_dbt_writes(project.manifest, node)],
+            selected=selected,
+            sources=project.read_columns(name).sources if traces else {},
+            has_location=True,
+            exposures=exposures[name],
+        )
+
+
+def _sort_models(project: DbtProject) -> list[str]:
+    """List the assets that dbt builds, each after those that it reads."""
+    try:
+        order = list(
+            TopologicalSorter({key: table.parents for key, table in project.tables.items()}).static_order()
+        )
+    except CycleError as exc:
+        raise ConfigError(f"The dbt project has a cycle: {' -> '.join(exc.args[1])}") from exc
+    return [name for key in order if project.models.get(name := project.tables[key].asset) == key]

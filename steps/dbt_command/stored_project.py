@@ -1,0 +1,101 @@
+"""The entry points of `comity adopt` and `comity inspect` for a plain dbt project."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from comity.node.client import ColumnAnnotationSpec
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.stored_data_schemas import WriteEvidence
+from comity.node.client.version_responses import AdoptionReport, InspectionReport, SkippedAsset
+from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.steps.dbt.live_tables import LiveTables, ModelAsset
+from comity.steps.dbt_command.parsing import parse_project
+from comity.steps.dbt_command.project import build_annotations
+from comity.steps.evidence.measurement import CodeMeasurement, measure_code
+from comity.steps.stored_data.adoption import adopt_project
+from comity.steps.stored_data.inspection import inspect_project
+from comity.steps.stored_data.partitions import StoredPartition
+from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, SelectionOptions, StoredProject
+
+
+def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
+    with ExitStack() as stack:
+        return adopt_project(_StoredDbtProject(msgspec.convert(values, SelectionOptions), stack), say)
+
+
+def inspect(values: Mapping[str, Any], say: Callable[[str], None]) -> InspectionReport:
+    with ExitStack() as stack:
+        return inspect_project(_StoredDbtProject(msgspec.convert(values, SelectionOptions), stack), say)
+
+
+class _StoredDbtProject(StoredProject):
+    def __init__(self, options: SelectionOptions, stack: ExitStack) -> None:
+        self._project, process = parse_project(Path(options.dbt), options.dbt_options, stack)
+        models = (ModelAsset(name, self._project.get_node(name)) for name in self._project.models)
+        super().__init__(
+            options, self._project.parents, LiveTables(models, lambda _name, _target: process.send)
+        )
+
+    def measure_code(self) -> CodeMeasurement:
+        return measure_code(self._project.root)
+
+    def select_assets(self, skipped: list[SkippedAsset]) -> list[SelectedAsset]:
+        del skipped
+        project = self._project
+        selected = {name for term in self.options.select.split(",") for name in self._match(term.strip())}
+        project.require_distinct_names([project.models[name] for name in selected & project.models.keys()])
+        sources = {parent for name in selected for parent in project.parents[name]} - project.models.keys()
+        return [
+            SelectedAsset(
+                name,
+                unescape_asset_names(name),
+                self.read_column_lineage(name)[0],
+                project.parents[name],
+                str(get_dbt_subject_column(project.manifest, project.ids[name]) or ""),
+                is_external=name not in project.models,
+                has_location=True,
+                is_view=project.is_view(name),
+                is_incremental=project.is_incremental(name),
+            )
+            for name in sorted(selected | sources)
+        ]
+
+    def _match(self, term: str) -> list[str]:
+        """Return the assets that match an asset name, a model name, or a pattern. `+` adds their upstream assets."""
+        project, pattern = self._project, term.removeprefix("+")
+        names = [
+            name
+            for name in project.ids
+            if fnmatchcase(unescape_asset_names(name), pattern) or name == pattern
+        ]
+        names = names or [name for name in project.models if project.get_node(name)["name"] == pattern]
+        if not names:
+            raise ConfigError(
+                f"No asset matches {term!r}. Pass comma-separated names, which may contain *, or start with + to"
+                f" include upstream assets. The project has: {format_truncated_list(sorted(project.ids))}."
+            )
+        return names if term == pattern else project.list_ancestors(project.ids[name] for name in names)
+
+    def open_partition(self, selected: SelectedPartition, *, is_inspection: bool) -> StoredPartition:
+        if selected.asset.is_external:
+            return StoredPartition()
+        return self.dbt.open_partition(selected.asset.name, "", selected.record, is_inspection=is_inspection)
+
+    def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
+        columns = self._project.read_columns(name)
+        return build_annotations(columns), columns.is_traced
+
+    def collect_write_evidence(self, selected: SelectedPartition) -> WriteEvidence:
+        return self._project.collect_write_evidence(selected.asset.name)
+
+    def has_reader(self, name: str) -> bool:
+        return name in self._project.models and name in self._project.read_assets

@@ -1,0 +1,84 @@
+"""Wraps the task object of a running dbt command, and writes Comity's messages to dbt's log."""
+
+from __future__ import annotations
+
+import copy
+import json
+import logging
+from collections.abc import Collection
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.client.stored_data_schemas import Relation
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.relation_content import hash_model_table
+from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt_command.project import DbtProject
+from comity.steps.storage.interfaces import MeasuredVersion
+
+_RESULT_FLAGS: Final = ("VARS", "FULL_REFRESH", "EMPTY", "EVENT_TIME_START", "EVENT_TIME_END")
+"""The flags that change what a model contains, so that an approval applies only to the same values."""
+
+
+class DbtTask:
+    """A dbt command that has parsed its project and resolved its selection.
+
+    Attributes:
+        relations: The relation of each selected model, seed, and snapshot, keyed by unique ID.
+        tests: The unique ID of the model that each selected data test is about.
+    """
+
+    def __init__(self, task: Any, selected: Collection[str]) -> None:
+        self._task, self.manifest, self.adapter = task, task.manifest, get_task_adapter(task)
+        self.project = DbtProject(Path(task.config.project_root).resolve(), describe_manifest(task.manifest))
+        self.relations = list_selected_relations(task, selected)
+        self.tests = {test: model for test in selected if (model := self.project.find_tested_model(test))}
+        self.invocation_id = str(import_module("dbt_common.invocation").get_invocation_id())
+
+    def select_independent_tests(self) -> DbtTask:
+        """Return a copy of this task that builds nothing, and has only the tests of models that aren't selected."""
+        task = copy.copy(self)
+        task.relations = {}
+        task.tests = {test: model for test, model in self.tests.items() if model not in self.relations}
+        return task
+
+    def hash_configuration(self) -> str:
+        config, flags = self._task.config, self._task.args
+        values = {name: getattr(flags, name, None) or None for name in _RESULT_FLAGS}
+        # The window of a sample may be relative to the current time.
+        settings = [config.profile_name, config.target_name, values, bool(getattr(flags, "SAMPLE", None))]
+        # A retry reads its flags from JSON, in which dates and all keys have become strings.
+        as_json = json.loads(json.dumps(settings, default=_format_flag_value))
+        return sha256(json.dumps(as_json, sort_keys=True).encode()).hex()
+
+    def get_relation(self, model: str) -> Relation:
+        return identify_relation(self.adapter, self.manifest.nodes[model])
+
+    def hash_table(self, model: str) -> MeasuredVersion | None:
+        """Hash a model's existing table, or return `None` if it can't be read. Don't call this while a node runs."""
+        with self.adapter.connection_named("comity"):
+            return hash_model_table(DbtModel(self.adapter, self.manifest.nodes[model], {}))
+
+    def disable_hooks(self) -> None:
+        """Keep dbt from creating schemas and from running `on-run-start` and `on-run-end` hooks."""
+
+        def list_nothing(*_: object) -> list[object]:
+            return []
+
+        self._task.create_schemas = self._task.get_hooks_by_type = list_nothing
+
+
+def _format_flag_value(value: Any) -> str:
+    return str(value.isoformat() if hasattr(value, "isoformat") else value)
+
+
+def log_to_dbt(text: str, level: int = logging.WARNING) -> None:
+    """Log a message as a dbt event, so that it follows dbt's log format, level, and destination."""
+    levels = import_module("dbt_common.events.base_types").EventLevel
+    event = import_module("dbt_common.events.types").Note(msg=f"Comity: {text.removeprefix('Comity: ')}")
+    import_module("dbt_common.events.functions").fire_event(
+        event, level=levels.INFO if level < logging.WARNING else levels.WARN
+    )
