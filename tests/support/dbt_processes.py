@@ -33,8 +33,8 @@ class DbtProcess(ComityProcess):
         **_: Any,
     ) -> None:
         self.args = list(args)
-        if Path(self.args[0]).name == "dbt":
-            arguments = ["dbt", *self.args[1:]]
+        if (name := Path(self.args[0]).name) in {"dbt", "comity"}:
+            arguments = [name, *self.args[1:]]
         else:
             assert self.args[: len(GOVERNED_DBT_COMMAND)] == GOVERNED_DBT_COMMAND, f"this is no dbt: {args}"
             arguments = ["held", *self.args[len(GOVERNED_DBT_COMMAND) :]]

@@ -2,7 +2,7 @@
 
     python forking_dbt.py SOCKET
 
-It works like `tests/support/forking_comity.py`. The first argument of a command is either `dbt`, or `held` to run
+It works like `tests/support/forking_comity.py`. The first argument of a command is `dbt`, `comity`, or `held` to run
 `comity.steps.dbt`, which runs dbt under a Comity plan.
 """
 
@@ -13,10 +13,12 @@ import gc
 import hashlib
 import importlib
 import marshal
+import os
 import shutil
 import socket
 import sys
 import uuid
+from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
@@ -80,6 +82,7 @@ if __name__ == "__main__":
     # Governed commands import these, and pandas and sqlglot with them, once they have a model to check.
     for module in ("comity.steps.enforcement.restriction", "comity.node.sql_tracing.tracing"):
         importlib.import_module(module)
+    run_comity = distribution("comity").entry_points.select(group="console_scripts")["comity"].load()
     # This makes dbt cache each parsed macro by its text.
     enable_test_caching()
     _warm_up_dbt()
@@ -92,6 +95,11 @@ if __name__ == "__main__":
         except SystemExit:
             shutil.rmtree(templates)
             raise
+    if program == "comity":
+        # The CLI reconfigures its streams, which fails on a pipe if the server's own streams were seekable.
+        sys.stdout, sys.stderr = (os.fdopen(fd, "w", buffering=1, closefd=False) for fd in (1, 2))
+        sys.argv = ["comity", *arguments]
+        sys.exit(run_comity())
     sys.argv = ["dbt", *arguments]
     if program == "held":
         main(arguments)
