@@ -140,6 +140,8 @@ EXPORTS = [
     *(("make", name) for name, way in ASSET_VARIANTS.items() if not way.appends),
     ("rename_export",),
     ("make", "files", 6),
+    ("without_dagster", "make", "dbt_union", 6),
+    ("without_dagster", "make_as_workload", "dbt_union"),
     ("make_as_workload", "command"),
     ("make_as_workload", "files", 6),
     ("agent_makes", "people", "whole row"),

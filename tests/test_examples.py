@@ -61,6 +61,15 @@ def test_dbt_example_builds_the_model_without_pii():
 
 
 @pytest.mark.slow
+def test_dbt_command_example_masks_the_model_that_an_exposure_reads():
+    with run_example("dbt-command") as (work, _), duckdb.connect(work / "shop.duckdb") as database:
+        assert sorted(database.sql("from repeat_buyers").fetchall()) == [
+            (1, "hidden", "north", 4),
+            (3, "hidden", "south", 7),
+        ]
+
+
+@pytest.mark.slow
 def test_exporter_example_prints_documented_writers_and_applies_permit():
     with run_example("exporter") as (work, output):
         assert_permit_applied((work / "outbound/vendor.parquet").read_bytes())
@@ -96,6 +105,7 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
         ("dagster/definitions.py", "quickstart.md"),
         ("dbt/clinic/models/partner_export.sql", "dbt.md"),
         ("dbt/clinic/seeds/schema.yml", "dbt.md"),
+        ("dbt-command/macros/require_comity.sql", "dbt-command.md"),
         ("exporter/exporter/export.py", "exporter.md"),
         ("exporter/exporter/export_dbt.py", "exporter.md"),
         ("exporter/dbt/clinic/models/vendor.sql", "exporter.md"),

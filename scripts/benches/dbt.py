@@ -5,7 +5,8 @@ rules withhold nothing. In the `personal` project, a personal column passes thro
 under the policy that `comity init --closed` proposes, and is withheld from three exports.
 
 `build` is the whole command `dagster asset materialize`, including the step's process and dbt. `load` is
-`dagster asset list`, which only loads the definitions. Governed times include the CPU time of the node. The plain
+`dagster asset list`, which only loads the definitions. `command` compares `comity dbt build` with `dbt build`, without
+Dagster, and derives a fixed cost and a cost per model. Governed times include the CPU time of the node. The plain
 project does not import Comity. The first round creates the tables, and is not counted.
 
 Nothing uses the network. `dagster-dbt` normally runs `dbt --version`, which checks online for updates, so the benchmark
@@ -28,7 +29,8 @@ from contextlib import closing, contextmanager
 from importlib.metadata import version
 from itertools import product
 from pathlib import Path
-from typing import Final
+from statistics import median
+from typing import Final, NamedTuple
 
 import dagster as dg
 import duckdb
@@ -40,16 +42,18 @@ from benches.dbt_layers import DERIVED_COLUMN, EXPORTS, MODELS_MIN, add_allowlis
 from benches.figures import describe_machine
 from benches.grow import read_process_cpu_s
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
+from comity.node.client.version_responses import DbtReport
 from in_process_nodes import create_short_temp_dir
 
 ROWS: Final = 100
 """The number of rows in each model. Small tables are the worst case for the overhead that every model pays."""
 DEPENDENTS_PER_MODEL: Final = 5
 """The number of downstream models that read each model."""
-DEFAULT_SIZES: Final = {"simple": (100, 1_000), "personal": (300,)}
+DEFAULT_SIZES: Final = {"simple": (1, 100, 1_000), "personal": (300,)}
 COMMANDS: Final = {
     "load": ("dagster", "asset", "list", "-f", "definitions.py"),
     "build": ("dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*"),
+    "command": ("dbt", "build", "--project-dir", "study", "--profiles-dir", "study"),
 }
 DBT_PROJECT: Final = """\
 name: study
@@ -80,6 +84,12 @@ from comity.dagster_bridge import govern
 
 defs = govern(defs, {options})
 """
+
+
+class RunningNode(NamedTuple):
+    pid: int
+    home: Path
+    purpose: str
 
 
 def _iter_simple_models(models: int, rows: int) -> Iterator[tuple[str, str, list[str]]]:
@@ -137,12 +147,12 @@ def run_comity(folder: Path, *arguments: str) -> str:
     return run_command(folder, ("comity", *arguments, "--home", str(folder.with_name("node"))))
 
 
-def measure_command(folder: Path, command: Sequence[str]) -> tuple[float, float]:
-    """Run a command in a code location, and return its elapsed seconds and the CPU seconds of all its processes."""
+def measure_command(folder: Path, command: Sequence[str]) -> tuple[float, float, str]:
+    """Run a command, and return its elapsed seconds, the CPU seconds of all its processes, and its output."""
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
-    run_command(folder, command)
+    output = run_command(folder, command)
     elapsed_s, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
-    return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, output
 
 
 def require_hashed_records(folder: Path, models: int) -> None:
@@ -154,6 +164,27 @@ def require_hashed_records(folder: Path, models: int) -> None:
     hashed = sum(model.metadata.get(CONTENT) == dg.MetadataValue.text(BOUND) for model in built)
     if hashed != models:
         raise SystemExit(f"Only {hashed} of {models} models were recorded with a content hash.")
+
+
+def require_recorded_models(report: DbtReport, models: int) -> None:
+    if (recorded := sum(bool(model["record"]) for model in report["models"].values())) != models:
+        raise SystemExit(f"Only {recorded} of {models} models were recorded.")
+
+
+def estimate_command_costs(times: dict[str, list[float]], sizes: Sequence[int]) -> dict[str, float]:
+    """Return the CPU time that `comity dbt` adds per command and per model, from the smallest and largest project."""
+    small, large = min(sizes), max(sizes)
+    if small == large or f"command_{small}_cpu_plain" not in times:
+        return {}
+    added = {
+        size: median(times[f"command_{size}_cpu_governed"]) - median(times[f"command_{size}_cpu_plain"])
+        for size in (small, large)
+    }
+    per_model = (added[large] - added[small]) / (large - small)
+    return {
+        "fixed_s": round(added[small] - small * per_model, 2),
+        "per_model_ms": round(1_000 * per_model, 1),
+    }
 
 
 def require_withheld_class(folder: Path) -> None:
@@ -170,19 +201,19 @@ def require_withheld_class(folder: Path) -> None:
 
 
 @contextmanager
-def govern_with_fixed_rules(folder: Path) -> Generator[int]:
-    """Govern a code location with twenty rules that withhold nothing, and yield the process ID of its node."""
+def govern_with_fixed_rules(folder: Path) -> Generator[RunningNode]:
+    """Govern a code location with twenty rules that withhold nothing, and yield its node."""
     with closing(Coalition(folder.parent, 1)) as coalition:
         coalition.start()
         coalition.issue_automation_credential(home := coalition.homes[0])
         options = f"home={str(home.path)!r}, purpose={PURPOSE!r}"
         (folder / "definitions.py").write_text(DEFINITIONS + GOVERN_CALL.format(options=options))
-        yield coalition.pids[0]
+        yield RunningNode(coalition.pids[0], home.path, PURPOSE)
 
 
 @contextmanager
-def govern_with_proposed_policy(folder: Path) -> Generator[int]:
-    """Govern a code location as docs/dbt.md describes, and yield the process ID of its node."""
+def govern_with_proposed_policy(folder: Path) -> Generator[RunningNode]:
+    """Govern a code location as docs/dbt.md describes, and yield its node."""
     run_comity(folder, "init", "clinic.example", "--closed", "--address", "none")
     add_allowlists(folder / "comity" / "policy.toml")
     started = run_comity(folder, "node", "start", "--detach", "--json")
@@ -190,7 +221,7 @@ def govern_with_proposed_policy(folder: Path) -> Generator[int]:
         run_comity(folder, "policy", "publish", "--yes")
         options = f"home={str(folder.with_name('node'))!r}"
         (folder / "definitions.py").write_text(DEFINITIONS + GOVERN_CALL.format(options=options))
-        yield json.loads(started)["pid"]
+        yield RunningNode(json.loads(started)["pid"], folder.with_name("node"), "")
     finally:
         run_comity(folder, "node", "stop")
 
@@ -201,17 +232,32 @@ def measure_project(shape: str, models: int, rows: Sequence[str], rounds: int) -
     is_simple = shape == "simple"
     govern = govern_with_fixed_rules if is_simple else govern_with_proposed_policy
     label = str(models) if is_simple else f"{shape}_{models}"
-    with create_short_temp_dir() as folder, govern(create_project(folder / "governed", shape, models)) as pid:
+    with (
+        create_short_temp_dir() as folder,
+        govern(create_project(folder / "governed", shape, models)) as node,
+    ):
         create_project(folder / "plain", shape, models)
         for row, number in product(rows, range(rounds + 1)):
             # Reverse the order in every other round, so that neither variant always runs first.
             for kind in sorted(("governed", "plain"), reverse=number % 2 == 1):
-                node_before = read_process_cpu_s(pid)
-                elapsed_s, cpu = measure_command(folder / kind, COMMANDS[row])
+                node_before = read_process_cpu_s(node.pid)
+                command = COMMANDS[row]
+                if (row, kind) == ("command", "governed"):
+                    command = (
+                        "comity",
+                        "dbt",
+                        "--json",
+                        f"--home={node.home}",
+                        f"--purpose={node.purpose}",
+                        *command[1:],
+                    )
+                elapsed_s, cpu, output = measure_command(folder / kind, command)
                 if kind == "governed":
                     if row == "build":
                         require_hashed_records(folder / kind, models)
-                    cpu += read_process_cpu_s(pid) - node_before
+                    elif row == "command":
+                        require_recorded_models(json.loads(output), models)
+                    cpu += read_process_cpu_s(node.pid) - node_before
                 print(
                     f"  {row} {shape}, {models} models, {kind}, {number} of {rounds}: {cpu:.1f} s",
                     file=sys.stderr,
@@ -219,7 +265,7 @@ def measure_project(shape: str, models: int, rows: Sequence[str], rounds: int) -
                 if number:
                     times[f"{row}_{label}_cpu_{kind}"].append(cpu)
                     times[f"{row}_{label}_{kind}"].append(elapsed_s)
-        if not is_simple and "build" in rows:
+        if not is_simple and set(rows) != {"load"}:
             require_withheld_class(folder / "governed")
     return times
 
@@ -240,10 +286,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for models in options.models or DEFAULT_SIZES[shape]:
             times |= measure_project(shape, models, options.rows, options.rounds)
     metrics, machine_info = build_overhead_metrics(times), describe_machine(load, options.rounds, times)
+    costs = estimate_command_costs(times, options.models or DEFAULT_SIZES["simple"])
     if not options.json:
         print(format_results_table(metrics, times))
+        if costs:
+            print("comity dbt adds {fixed_s} s of CPU time, and {per_model_ms} ms per model".format(**costs))
         print(f"load: {machine_info['load_before']} before, {machine_info['load_after']} after")
-    print(json.dumps({"bench": "dbt", "machine": machine_info, "figures": metrics}))
+    print(json.dumps({"bench": "dbt", "machine": machine_info, "figures": metrics, "command": costs}))
 
 
 if __name__ == "__main__":

@@ -1,18 +1,29 @@
-"""Tests the recipes in `docs/python.md` with a real Airflow scheduler and Prefect server."""
+"""Tests the recipes in `docs/python.md` and `docs/dbt-command.md` with a real Airflow scheduler and Prefect server."""
 
 import contextlib
 import fcntl
+import os
+import shutil
 import socket
 import subprocess
+import textwrap
 
+import duckdb
 import pandas as pd
 import pytest
 
 from comity.node.dev.processes import build_child_env, start_process, stop_processes
 from ports import find_free_ports
 from script_clinic import list_code_blocks, run_script_clinic, run_source_step
-from study_coalitions import create_approver
-from third_party_environments import install_python_environment
+from study_coalitions import (
+    NORTH,
+    REFUSED,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    run_study_harness,
+)
+from third_party_environments import ROOT, install_python_environment
 from waiting import PollTimer
 
 pytestmark = pytest.mark.xdist_group("orchestrators")
@@ -72,6 +83,15 @@ with DAG("exports", schedule="@once", start_date=datetime.datetime(2025, 1, 1), 
 
     [restricted(), deferred(), refused(), locked(), misconfigured()] >> end()
 """
+DBT_DAG = """
+import datetime
+from airflow.sdk import DAG
+
+with DAG("shop", schedule="@once", start_date=datetime.datetime(2025, 1, 1)):
+{recipe}
+    build.env, build.append_env = dict(PATH={path!r}), True
+    build >> BashOperator(task_id="end", bash_command="echo failed >> ~/build.tries", trigger_rule="all_failed")
+"""
 FLOW = """
 from prefect import flow
 
@@ -98,13 +118,13 @@ def task(recipe, name, output):
 class Site:
     """An orchestrator's folder and processes."""
 
-    def __init__(self, name, folder, clinic):
+    def __init__(self, name, folder, home):
         self.name, self.folder, self.children = name, folder, []
         self.programs = install_python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
         (self.port,) = find_free_ports(1)
         self.variables = build_child_env(
             HOME=str(folder),
-            COMITY_HOME=str(clinic.node.home),
+            COMITY_HOME=str(home),
             COMITY_STORE=str(folder / "data"),
             DO_NOT_TRACK="1",
             PYTHONDONTWRITEBYTECODE="",
@@ -146,6 +166,10 @@ class Site:
 
 def start_airflow(site):
     site.write_code(list_code_blocks("python")[-2], DAG)
+    serve_airflow(site)
+
+
+def serve_airflow(site):
     site.variables |= {
         "AIRFLOW_HOME": str(site.folder),
         "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{site.port}",
@@ -182,7 +206,7 @@ def start_prefect(site):
 def site(request, tmp_path_factory):
     """A finished run. The officer has approved after two tries, and a database was locked for at least one."""
     with run_script_clinic() as clinic, contextlib.ExitStack() as stack:
-        site = Site(request.param, tmp_path_factory.mktemp(request.param), clinic)
+        site = Site(request.param, tmp_path_factory.mktemp(request.param), clinic.node.home)
         stack.callback(stop_processes, site.children)
         run_source_step("patients", home=clinic.node.home, store=site.folder / "data")
         approve = create_approver(clinic.node, clinic.coalition)
@@ -216,3 +240,30 @@ def test_refusal_and_config_error_are_not_retried(site):
 def test_task_is_retried_after_database_outage(site):
     *outages, last = site.endings("locked")
     assert (set(outages), last) == ({"WriteRefused"}, "done")
+
+
+def test_airflow_task_masks_an_export_and_fails_for_a_refused_model_without_dagster(tmp_path):
+    programs = install_python_environment("dbt-command", "-e", ".[dbt]", "dbt-duckdb")
+    assert not (programs / "dagster").exists()
+    project = shutil.copytree(ROOT / "examples/dbt-command", tmp_path / "shop")
+    (project / "models/refused.sql").write_text("select * from {{ ref('customers') }}")
+    recipe = (ROOT / "docs/dbt-command.md").read_text().split("```python")[1].split("```")[0]
+    recipe = textwrap.indent(recipe.replace("/opt/dbt/shop", str(project)), "    ")
+    (tmp_path / "dags").mkdir()
+    (tmp_path / "dags/shop.py").write_text(DBT_DAG.format(recipe=recipe, path=f"{programs}:{os.defpath}"))
+    policy = build_policy_toml(
+        {"*/repeat_buyers": 'outgoing\nkeep = ["id"]\nmask = { email = "hidden" }', "*/**": "internal"}
+    )
+    with run_study_harness() as harness, contextlib.ExitStack() as stack:
+        harness.create_coalition(
+            "home", [node := harness.member(NORTH)], policy, build_asset_rule("refused", REFUSED)
+        )
+        site = Site("airflow-3.3", tmp_path, node.home)
+        stack.callback(stop_processes, site.children)
+        serve_airflow(site)
+
+        assert site.endings("build") == ["failed"]
+        assert node.get_latest_version("repeat_buyers")["columns"] == ["id", "email"]
+    with duckdb.connect(project / "shop.duckdb") as database:
+        assert sorted(database.sql("from repeat_buyers").fetchall()) == [(1, "hidden"), (3, "hidden")]
+        assert ("refused",) not in database.sql("show tables").fetchall()

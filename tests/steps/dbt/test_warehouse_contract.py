@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -26,9 +27,11 @@ from comity.steps.dbt.adapters import build_cast
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan
 from comity.steps.engines.lost_classes import compute_column_key_hex
+from dbt_commands import DbtCommand
 from dbt_projects import GovernedRun, write_project
 from dbt_warehouses import CI_ADAPTERS, NEIGHBOUR_ADAPTERS, start_dbt_warehouse
 from permits import build_permitted_output
+from study_coalitions import NORTH, build_policy_toml, run_study_harness
 
 pytestmark = pytest.mark.slow
 
@@ -232,6 +235,55 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
     assert built["as_view"].media_type.endswith("; view=when-built")
     assert (built["appended"].keeps_rows, table.keeps_rows) == (True, False)
     assert_inspection_agrees(project, table)
+
+
+def build_command_cases(adapter):
+    """Return the SQL, the policy entry, and the rows after two builds of each model. A refused model has no rows."""
+    masked, hidden = (
+        f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}',
+        [(row[0], HIDDEN) for row in PEOPLE],
+    )
+    filtered = 'keep = ["id"]\nwithout_flagged = "refused"\ngeneralize = { born = "year" }'
+    cases = {
+        "as_table": (model("table"), filtered, [(1, 1984), (2, 1990), (4, 1992), (5, 1993)]),
+        "as_view": (model("view"), masked, hidden),
+        "appended": (model("incremental"), masked, sorted(hidden * 2)),
+        "with_pii": (model("table"), 'keep = ["id", "email"]', None),
+        "flagged_view": (model("view"), filtered, None),
+    }
+    if adapter in (*LOCAL, "snowflake"):
+        cases["keyed"] = model("table"), 'keep = ["id"]\npseudonymize = ["name"]', ...
+    if adapter not in ("trino", "spark"):
+        cases["history"] = snapshot("history"), 'keep = ["id", "ward"]', ...
+    return cases
+
+
+def test_comity_dbt_enforces_and_records_a_real_policy(warehouse, tmp_path):
+    project, cases = Project(warehouse, tmp_path, "commanded"), build_command_cases(warehouse.adapter)
+    files = {
+        f"{'snapshot' if name == 'history' else 'model'}s/{name}.sql": sql
+        for name, (sql, _, _) in cases.items()
+    }
+    files["tests/is_empty.sql"] = "select id from {{ ref('as_table') }}"
+    write_project(tmp_path, warehouse.target(project.schema), files)
+    policy = build_policy_toml({f"*/{name}": f"outgoing\n{entry}" for name, (_, entry, _) in cases.items()})
+    statuses = {name: "success" if rows else "error" for name, (_, _, rows) in cases.items()}
+    with run_study_harness() as harness:
+        harness.create_coalition("home", [node := harness.member(NORTH)], policy)
+        run = partial(DbtCommand, tmp_path, warehouse=warehouse, COMITY_HOME=str(node.home))
+
+        project.output += run("build", "--exclude", "is_empty").expect(1, **statuses).output
+        project.output += (
+            run("build", "-s", "appended", "is_empty").expect(1, appended="success", is_empty="fail").output
+        )
+
+        tables = project.read()
+        assert tables.keys() == {name for name, status in statuses.items() if status == "success"}
+        for name, rows in tables.items():
+            assert cases[name][2] in (rows, ...)
+            assert node.get_latest_version(name)["rows"] == len(rows) > 0
+        assert [cause.code for cause in node.read("as_table").causes] == ["observation_failed"]
+    assert project.find_leaks() == []
 
 
 def assert_inspection_agrees(project, built):

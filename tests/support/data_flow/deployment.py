@@ -32,6 +32,7 @@ from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import run_comity
 from data_flow.oracle import PEOPLE, Rules, build_person_row
 from data_flow.policies import write_alliance, write_policy
+from dbt_commands import DbtCommand
 from http_witness import run_http_witness
 from in_process_nodes import build_clean_environment as without_settings
 from ports import find_free_ports
@@ -319,6 +320,14 @@ class Deployment:
             return runpy.run_path(str(self.place / "code/project.py"))["definitions"](project)
         manifest = dbt_locations.write_project(self.place / "dbt", DBT)
         return govern(dbt_locations.build_dbt_definitions(manifest), purpose="research", wait_max_s=3.0)
+
+    def run_dbt_command(self, project, *arguments):
+        if not (self.place / project).exists():
+            dbt_locations.write_project(self.place / project, DBT)
+        command = DbtCommand(
+            self.place / project, "--wait", "3", *arguments, **self._build_node_variables("clinic")
+        )
+        return RunResult(command.status == 0, command.output + json.dumps(command.artifact))
 
     def run_script_step(self, name, source, batch):
         return self.call_script_function("make", name, source, batch)

@@ -153,6 +153,17 @@ class Operations:
         if name == "files" and not kill_after and self._should_copy_arrive():
             oracle.expect(read_rows(self.copy) == rows, "the copy differs", place, read_rows(self.copy))
 
+    uses_dbt_command = False
+
+    def without_dagster(self, operation, *arguments):
+        """Perform another operation, with `comity dbt` in place of Dagster's dbt step."""
+        self.uses_dbt_command, count_before = True, self.done.total()
+        try:
+            getattr(self, operation)(*arguments)
+        finally:
+            self.uses_dbt_command = False
+        self.done[f"{operation} without Dagster"] += self.done.total() > count_before
+
     def make_as_workload(self, name, kill_after=0):
         """Run `make` as a trusted workload, and check that `why` reports the workload and its token isn't stored."""
         count_before = self.done[f"make {name}"]
@@ -184,6 +195,8 @@ class Operations:
                     else f"out/{ASSET_VARIANTS[name].source}"
                 )
                 return self.at.run_script_step(name, source, self.given["batch"])
+            case "dbt" if self.uses_dbt_command:
+                return self.at.run_dbt_command("dbt", "build", "--select", f"+{name}")
             case "dbt":
                 return self.at.materialize("seed", f"out/{name}")
         assets = (f"out/{name}", *{"twin": ["count"], "renamed_before": ["contacts"]}.get(name, ()))

@@ -31,7 +31,12 @@ class RelationOperations(Operations):
             assert self._has_emails(target)
             return
         had_emails = self._has_emails(target)
-        run = run_assets(self._build_definitions(target, []), [VERSIONED if self.is_versioned else EXPORT])
+        if self.uses_dbt_command:
+            run = self.at.run_dbt_command("targets", "run", "--target", target)
+        else:
+            run = run_assets(
+                self._build_definitions(target, []), [VERSIONED if self.is_versioned else EXPORT]
+            )
         is_safe = not self._has_emails(target) or (had_emails and not run.success)
         self.oracle.expect(is_safe, "a dbt table loses its protection", f"{target}, {how}")
         if how == "governed" and self.is_calm:

@@ -158,6 +158,14 @@ _WITH_PARTNER = [
         ],
         ("upload target refused", "upload target", "build target as a version"),
     ),
+    Episode(
+        "`comity dbt` protects the same tables",
+        [
+            ("without_dagster", "build_target", "prod", "as a version"),
+            ("without_dagster", "make", "dbt_view"),
+        ],
+        ("build_target without Dagster", "make without Dagster"),
+    ),
 ]
 FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 """The episodes that CI runs, by the deployment's number of coalitions."""

@@ -123,6 +123,9 @@ class DbtWarehouse:
     def run_plain_dbt(self, *args: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[bytes]:
         return self._run_dbt([str(self.python.with_name("dbt")), *args], cwd, env)
 
+    def run_comity_dbt(self, *args: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[bytes]:
+        return self._run_dbt([str(self.python.with_name("comity")), "dbt", *args], cwd, env)
+
     def run_governed_dbt(
         self, plan_path: Path, *args: str, cwd: Path, **env: str
     ) -> subprocess.CompletedProcess[bytes]:

@@ -1,0 +1,9 @@
+shop:
+  target: prod
+  outputs:
+    prod:
+      type: duckdb
+      path: shop.duckdb
+    dev:
+      type: duckdb
+      path: dev.duckdb

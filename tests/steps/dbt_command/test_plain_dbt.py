@@ -1,0 +1,241 @@
+"""Tests `comity dbt`, and the commands around it, in a plain DuckDB project with a real node."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import dagster as dg
+import duckdb
+import pytest
+
+from agents import create_agent, create_officer, create_query_member
+from comity.dagster_bridge import govern
+from comity.node.client import ReadRequest
+from comity.node.node_dir.config import read_config, write_config
+from command_line import run_comity
+from dbt_commands import DbtCommand
+from dbt_locations import build_dbt_definitions, use_forked_dbt
+from ports import find_free_ports
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    restore_node,
+    run_study_harness,
+)
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+
+EXAMPLE = Path(__file__).parents[3] / "examples/dbt-command"
+MASKED = 'outgoing\nkeep = ["id", "region"]\nmask = { email = "hidden" }'
+POLICY = build_policy_toml({"*/repeat_buyers": MASKED, "*/**": "internal"})
+MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
+
+
+def select(parent, **config):
+    return f"{{{{ config({config!r}) }}}} " * bool(config) + f"select * from {{{{ ref('{parent}') }}}}"
+
+
+class Shop:
+    """A copy of the example project, and a node."""
+
+    def __init__(self, harness):
+        self.harness, self.folder = harness, shutil.copytree(EXAMPLE, harness.place / "shop")
+        self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
+
+    def start(self, rules="", policy=POLICY, **settings):
+        file = self.node.home / "node.toml"
+        write_config(file, replace(read_config(file), **settings), replace=True)
+        self.harness.create_coalition("home", [self.node], policy, rules)
+
+    def write(self, folder="models", **queries):
+        (self.folder / folder).mkdir(exist_ok=True)
+        for name, sql in queries.items():
+            (self.folder / folder / f"{name}.sql").write_text(sql)
+
+    def dbt(self, *arguments, **variables):
+        return DbtCommand(self.folder, *arguments, COMITY_HOME=str(self.node.home), **variables)
+
+    def query(self, sql, file="shop"):
+        with duckdb.connect(self.folder / f"{file}.duckdb") as database:
+            return sorted(database.execute(sql).fetchall())
+
+    def inspect(self, status=0):
+        report = self.node.comity("inspect", "*", "--dbt", self.folder, status=status)
+        return {entry["asset"]: entry["status"] for entry in report["assets"]}
+
+
+@pytest.fixture
+def shop(monkeypatch):
+    use_forked_dbt(monkeypatch)
+    with run_study_harness() as harness:
+        yield Shop(harness)
+
+
+def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
+    deferral, node = build_asset_rule("approved", DEFERRED, APPROVED), shop.node
+    shop.start(deferral + build_asset_rule("refused", REFUSED))
+    shop.write(approved=select("customers"), refused=select("customers"), after=select("refused"))
+
+    first = shop.dbt("--json", "build", "--vars", "{day: 2024-01-01}")
+    first.expect(1, repeat_buyers="success", approved="error", refused="error", after="skipped")
+    assert shop.query("show tables") == [("customers",), ("repeat_buyers",)]
+    assert shop.query("from repeat_buyers") == MASKED_ROWS
+    models = first.report["models"]
+    assert (models["refused"]["causes"], models["approved"]["status"]) == (["not_wanted"], "defer")
+    assert models["repeat_buyers"]["record"] == node.get_latest_version("repeat_buyers")["actuation"]
+    assert first.report["run"] == first.artifact["metadata"]["invocation_id"]
+
+    waiting = shop.dbt("--json", "--wait", "0", "retry").expect(1, approved="error", refused="error")
+    create_approver(node, "home")(waiting.report["intent"])
+    shop.dbt("retry").expect(1, approved="success", refused="error")
+    shop.harness.change_policy("home", [node], POLICY, deferral)
+    shop.dbt("retry").expect(0, refused="success", after="success")
+    node.comity("audit", "--out", report := shop.harness.place / "report")
+    run_comity("verify", report, "--roots", node.home / "roots.toml", status=0)
+
+
+def test_failed_test_blocks_only_the_version_that_it_read(shop):
+    shop.start()
+    shop.write(reader=select("repeat_buyers"))
+    shop.write(
+        "tests",
+        few=select("repeat_buyers") + " where id > {{ env_var('MOST', '1') }}",
+        phones="select id from {{ ref('repeat_buyers') }} where phone is null",
+    )
+
+    def is_readable():
+        version = shop.node.get_latest_version("repeat_buyers")
+        return shop.node.bridge.verify_input(
+            ReadRequest("", "repeat_buyers", version["digest"], version["size"])
+        ).admitted
+
+    shop.dbt("build").expect(1, few="fail", phones="warn", reader="skipped")
+    assert not is_readable()
+    shop.dbt("retry", MOST="9").expect(1, few="pass", reader="error")
+    assert is_readable()
+
+    shop.query("update repeat_buyers set id = id + 10")
+    shop.dbt("test").expect(1, few="fail", phones="warn")
+    assert is_readable()
+    shop.query("update repeat_buyers set id = id - 10")
+    shop.dbt("test").expect(1, few="fail")
+    assert not is_readable()
+
+
+def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop, monkeypatch):
+    monkeypatch.chdir(shop.folder)
+    node = shop.node = replace(shop.node, home=shop.harness.place / "node")
+    proposals = node.comity("init", NORTH, "--closed")["proposals"]
+    assert [each["asset"] for each in proposals if each["next_run"]] == ["repeat_buyers"]
+    shop.harness.start(node)
+    node.comity("audit-mode", "start", "*/**")
+    shop.dbt("build").expect(0)
+    assert shop.query("select email from repeat_buyers")[0] == ("a@example.org",)
+
+    node.comity("policy", "review", "repeat_buyers", "--keep", "id,region")
+    node.comity("policy", "publish", "--yes")
+    node.comity("audit-mode", "end", "*/**")
+    report = node.comity("adopt", "+repeat_buyers")
+    assert [[each["asset"] for each in report[part]] for part in ("adopted", "left_out")] == [
+        ["customers"],
+        ["repeat_buyers"],
+    ]
+    shop.dbt("run").expect(0, repeat_buyers="success")
+    assert shop.query("from repeat_buyers") == [(1, "north"), (3, "south")]
+    shop.query("create or replace table repeat_buyers as from customers")
+    assert shop.inspect(status=1) == {"customers": "matches", "repeat_buyers": "violates"}
+
+
+def test_guard_stops_plain_dbt_but_not_dagster_which_uses_the_same_policy(shop):
+    shop.start()
+    shop.dbt("seed").expect(0, customers="success")
+    DbtCommand(shop.folder, "build", program=["dbt"]).expect(2)
+    shop.dbt("clone", "--state", "target").expect(2)
+    assert "shop.repeat_buyers" in shop.dbt("--quiet", "ls").expect(0).output
+    assert shop.query("show tables") == [("customers",)]
+
+    manifest = shop.folder / "target/manifest.json"
+    definitions = govern(build_dbt_definitions(manifest, "run"), home=shop.node.home, code_root=shop.folder)
+    job = definitions.resolve_implicit_global_asset_job_def()
+    assert job.execute_in_process(asset_selection=[dg.AssetKey("repeat_buyers")]).success
+    assert shop.query("from repeat_buyers") == MASKED_ROWS
+
+
+def test_workers_and_previews_build_only_their_own_targets(shop):
+    node = shop.node
+    shop.start(workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}", production_targets=("prod",))
+    variables = node.comity("worker", "issue", "airflow", "--asset", "**")["variables"]
+    DbtCommand(shop.folder, "build", **variables).expect(0)
+    version = node.get_latest_version("repeat_buyers")["actuation"]
+
+    node.comity("preview", "open", "pr-1")
+    for target, variables, code in (
+        ("dev", {}, "relation_mismatch"),
+        ("prod", {"COMITY_PREVIEW": "pr-1"}, "preview_not_apart"),
+    ):
+        refused = shop.dbt("--json", "build", "--target", target, **variables).expect(1, customers="error")
+        assert refused.report["models"]["customers"]["causes"] == [code]
+    shop.dbt("build", "--target", "dev", COMITY_PREVIEW="pr-1").expect(0)
+    assert shop.query("from repeat_buyers", "dev") == MASKED_ROWS
+    assert node.get_latest_version("repeat_buyers")["actuation"] == version
+
+
+def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
+    node = shop.node
+    shop.start()
+    shop.write(history=select("customers", materialized="incremental"), reader=select("history"))
+    node.stop()
+    stopped = shop.dbt("--json", "build").expect(1, customers="error", repeat_buyers="skipped")
+    assert (stopped.report["outcome"], shop.query("show tables")) == ("unavailable", [])
+    assert "shop-on-run-start-0" not in stopped.statuses
+    shop.harness.start(node)
+    shop.dbt("retry").expect(0, reader="success", **{"shop-on-run-start-0": "success"})
+
+    backup = back_up_node(node)
+    shop.query("insert into history select * replace (email as region) from customers")
+    restore_node(shop.harness, node, backup)
+    node.comity("node", "restore", "--confirm")
+    shop.dbt("run", "-s", "reader").expect(1, reader="error")
+    shop.dbt("run").expect(1, repeat_buyers="success", history="error", reader="skipped")
+    shop.dbt("run", "--full-refresh").expect(0, history="success", reader="success")
+
+
+def test_agents_code_needs_review_and_every_coalitions_rules_apply(shop):
+    harness, node = shop.harness, shop.node
+    shop.start("""
+        @id("agents-code") @mode("defer") @reason("not_reviewed") @needs("code_review")
+        forbid(principal, action == Action::"materialize", resource is Asset)
+        when { principal.kind != "agent" && context.code_by_agent }
+        unless { context.code_reviewer_members.contains(principal.member) };
+    """)
+    agent = create_agent(node, "--read", "**", "--asset", "**")
+
+    def sign(action, holder):
+        signer = ("--key", holder.key, "--credential", holder.credential, "--yes")
+        node.comity("code", action, "repeat_buyers", "--checkout", shop.folder, *signer)
+
+    sign("author", agent)
+    shop.dbt("--wait", "0", "build").expect(1, repeat_buyers="error")
+    sign("review", create_officer(node))
+    shop.dbt("retry").expect(0, repeat_buyers="success")
+    assert agent.query_rows("from repeat_buyers order by id") == MASKED_ROWS
+
+    shared = build_policy_toml({"*/repeat_buyers": 'outgoing\nkeep = ["id", "orders"]'})
+    harness.create_coalition("study", [node, harness.member(INSTITUTE)], shared)
+    shop.dbt("run").expect(0)
+    assert shop.query("from repeat_buyers") == [(1,), (3,)]
+    assert node.get_latest_version("repeat_buyers", "study")["columns"] == ["id"]
+
+    back_up_node(node)
+    harness.change_policy("home", [node], f'sealed = ["outgoing"]\n{POLICY}')
+    shop.dbt("run").expect(1, repeat_buyers="error")

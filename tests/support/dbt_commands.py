@@ -1,0 +1,40 @@
+"""Runs `comity dbt` in a plain dbt project, and reads the artifacts that it leaves."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from dbt_processes import DbtProcess
+
+
+class DbtCommand:
+    """A finished command, with the status and message of each of dbt's nodes, keyed by the node's name."""
+
+    def __init__(
+        self, folder: Path, *arguments: str, warehouse=None, program=("comity", "dbt"), **variables: str
+    ):
+        if warehouse is not None:
+            done = warehouse.run_comity_dbt(*arguments, cwd=folder, **variables)
+        else:
+            inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+            done = DbtProcess([*program, *arguments], env=inherited | variables, cwd=folder).read_result()
+        self.status, self.output = done.returncode, done.stdout.decode()
+        assert "Traceback" not in self.output, self.output
+        file = folder / "target/run_results.json"
+        self.artifact = json.loads(file.read_text()) if file.exists() else {"results": []}
+        results = {each["unique_id"].split(".")[2]: each for each in self.artifact["results"]}
+        self.statuses = {name: result["status"] for name, result in results.items()}
+        self.messages = {name: result["message"] for name, result in results.items()}
+
+    def expect(self, status: int = 0, **statuses: str) -> DbtCommand:
+        assert (self.status, {name: self.statuses.get(name) for name in statuses}) == (status, statuses), (
+            self.output
+        )
+        return self
+
+    @property
+    def report(self):
+        """The output of `--json`, which follows dbt's log."""
+        return json.loads(self.output[self.output.rindex("\n{") :])
