@@ -174,7 +174,7 @@ def test_import_error_reports_missing_extra(installation: Installation) -> None:
 
 def test_dagster_extra_includes_tables_extra() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert set(extras["tables"]) < set(extras["dagster"])
+    assert set(extras["tables"]) == set(extras["dagster"]) & set(extras["dbt"])
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,7 @@ class SourceFileCheck:
                 approved_lists = [self._sources.lists[at] for at in planned[model]]
                 if (lists := current.get_node_file_lists(graph, model)) is None:
                     raise ConfigError(
-                        f"dbt compiles {model} from different files than those listed in Dagster's manifest"
+                        f"dbt compiles {model} from different files than those listed in the step's manifest"
                     )
                 _require_unchanged_sources(model, lists, approved_lists)
                 files.update(lists[1], () if files else lists[0])

@@ -18,12 +18,11 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import patch_method, require_supported_dbt
 from comity.steps.dbt.model import get_dbt_error_class
 from comity.steps.dbt.plan import GOVERNED_VARIABLE
-from comity.steps.dbt_command.decision import CommandOptions
+from comity.steps.dbt_command.decision import CommandOptions, find_preview
 from comity.steps.dbt_command.governed_run import GovernedRun
 from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
 from comity.steps.node_access.node_location import resolve_project_node, should_use_local_node
-from comity.steps.node_access.preview_selection import detect_preview
 
 GOVERNED_COMMANDS: Final = ("build", "run", "seed", "snapshot", "test", "retry")
 UNCHANGED_COMMANDS: Final = (
@@ -34,10 +33,12 @@ UNCHANGED_COMMANDS: Final = (
 _ADDITIONAL_APIS: Final = {
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
     "dbt.task.base": (
+        "BaseRunner.run_with_hooks(self, ...)",
         "BaseRunner.safe_run(self, ...)",
         "BaseRunner.error_result(self, node, message, start_time, timing_info)",
     ),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
+    "dbt.task.runnable": ("GraphRunnableTask._cancel_connections",),
     "dbt_common.events.types": ("Note",),
     "dbt_common.invocation": ("get_invocation_id",),
 }
@@ -79,6 +80,10 @@ def _explain_refused_command(name: str) -> str:
     return f"Cannot run `dbt {name}`, because {reason}. Use `comity dbt build`."
 
 
+def _is_batch(runner: object) -> bool:
+    return isinstance(runner, import_module("dbt.task.run").MicrobatchBatchRunner)
+
+
 class _CommandHooks:
     def __init__(self, home: Path | None, options: Mapping[str, Any]) -> None:
         self._home, self._options = home, options
@@ -89,13 +94,19 @@ class _CommandHooks:
     def run_subcommand(self, name: str, callback: Callable[..., Any], /, **flags: Any) -> Any:
         if name not in GOVERNED_COMMANDS:
             raise ConfigError(_explain_refused_command(name))
-        is_trial = detect_preview(os.environ) or (self._home is None and should_use_local_node())
+        is_trial = find_preview(self._options["credential"]) or (
+            self._home is None and should_use_local_node()
+        )
         os.environ[GOVERNED_VARIABLE] = "" if is_trial else "1"
         patch_method(import_module("dbt.parser.manifest").ManifestLoader, "load", self._parse_project)
-        patch_method(
-            import_module("dbt.task.runnable").GraphRunnableTask, "execute_with_hooks", self._execute_task
+        task, runner = (
+            import_module("dbt.task.runnable").GraphRunnableTask,
+            import_module("dbt.task.base").BaseRunner,
         )
-        patch_method(import_module("dbt.task.base").BaseRunner, "safe_run", self._run_node)
+        patch_method(task, "execute_with_hooks", self._execute_task)
+        patch_method(task, "_cancel_connections", self._cancel_queries)
+        patch_method(runner, "run_with_hooks", self._schedule_node)
+        patch_method(runner, "safe_run", self._run_node)
         return callback(**flags)
 
     def _parse_project(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
@@ -125,12 +136,21 @@ class _CommandHooks:
                 raise get_dbt_error_class()(f"Comity: {exc}") from exc
             return original()
 
+    def _cancel_queries(self, original: Callable[[], Any], _: Mapping[str, Any]) -> Any:
+        if self._run is not None:
+            self._run.is_canceled = True
+        return original()
+
+    def _schedule_node(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        runner = arguments["self"]
+        if self._run is not None and not _is_batch(runner):
+            runner.skip = self._run.should_skip(runner.node, is_skipped=runner.skip)
+        return original()
+
     def _run_node(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         """Run and record one of dbt's nodes, or fail it as dbt would, so that it appears in `run_results.json`."""
         runner: Any = arguments["self"]
-        if self._run is None or isinstance(
-            arguments["self"], import_module("dbt.task.run").MicrobatchBatchRunner
-        ):
+        if self._run is None or _is_batch(runner):
             return original()
         started_at, timing = time.time(), list[object]()
         if (error := self._run.find_stop(runner.node)) is None:

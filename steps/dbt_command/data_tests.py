@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
 from functools import cache
 from typing import Any
@@ -25,6 +26,7 @@ class DataTestReporter:
     def __init__(self, task: DbtTask, step: StepLifecycle, written: Mapping[str, str]) -> None:
         self._task, self._step, self._written = task, step, written
         self._hash_table = cache(task.hash_table)
+        self._hash_locks = {model: threading.Lock() for model in task.tests.values()}
         unbuilt = task.project.list_names(set(task.tests.values()).difference(task.relations))
         request = RelationsRequest(inputs=list(map(PartitionName, unbuilt)))
         self._earlier = {recorded.asset: recorded for recorded in fetch_step_relations(step, request).inputs}
@@ -36,43 +38,51 @@ class DataTestReporter:
             `StepError`: if the node can't record a failure.
         """
         model = self._task.tests.get(test.unique_id)
-        if model is None or message.startswith(SKIPPED_TEST_PREFIX):
+        if model is None or message.startswith(SKIPPED_TEST_PREFIX) or not self._task.reads_all_rows:
+            return
+        if any(
+            is_deferred
+            for *_, is_deferred in iter_read_relations(self._task.adapter, self._task.manifest, test)
+        ):
+            self._warn_unless_passed(test, status, "it read a deferred table")
             return
         name = self._task.project.tables[model].asset
         version, recorded = self._written.get(name), self._earlier.get(name)
         # A test that couldn't run says nothing about a version that was already in use.
-        if recorded is not None and status != "error" and self._has_read_version(test, model, recorded):
+        if recorded is not None and status != "error" and self._has_read_version(model, recorded):
             version = recorded.actuation
         if version is not None:
+            only_warns = status == "warn" or (status == "error" and test.config.severity.lower() == "warn")
             request = CheckRequest(
                 name,
                 version,
                 test.name,
                 status == "pass",
-                severity="warn" if status == "warn" else "error",
+                severity="warn" if only_warns else "error",
                 realm=self._step.response.apart,
             )
             send_check_result(self._step.client, request, log_to_dbt)
-        elif status == "fail" and (recorded is not None or self._step.client.is_worker):
-            log_to_dbt(
-                f"Test {test.name} failed, but the result was not recorded, because Comity can't confirm that it read"
-                f" the latest version of {name}. Use `comity dbt build`, or block it with `comity invalidate`."
+        elif recorded is not None or self._step.client.is_worker:
+            self._warn_unless_passed(
+                test, status, f"Comity can't confirm that it read the latest version of {name}"
             )
 
-    def _has_read_version(self, test: Any, model: str, recorded: InputRelation) -> bool:
+    def _warn_unless_passed(self, test: Any, status: str, reason: str) -> None:
+        if status in ("fail", "error"):
+            self._step.client.warn(
+                f"Test {test.name} failed, but the result was not recorded, because {reason}. To block a version"
+                " manually, run `comity invalidate`."
+            )
+
+    def _has_read_version(self, model: str, recorded: InputRelation) -> bool:
         """Check whether a test has read the version that was the latest when this command started."""
-        task = self._task
-        is_deferred = any(
-            parent == model and defers
-            for parent, _, defers in iter_read_relations(task.adapter, task.manifest, test)
-        )
-        if (
-            is_deferred
-            or recorded.is_elsewhere(task.get_relation(model))
-            or not (recorded.relation or recorded.digest)
+        if recorded.is_elsewhere(self._task.get_relation(model)) or not (
+            recorded.relation or recorded.digest
         ):
             return False
-        if (content := self._hash_table(model) if recorded.digest else UNBOUND) is None:
+        with self._hash_locks[model]:
+            content = self._hash_table(model) if recorded.digest else UNBOUND
+        if content is None:
             return False
         request = ReadRequest(
             "", recorded.asset, content.digest, content.size, to_check=True, realm=self._step.response.apart

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -41,6 +42,7 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import is_in_audit_mode, may_be_governed
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import NodeLocation, create_node_client
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 
 ORCHESTRATOR: Final = "dbt"
@@ -62,13 +64,19 @@ class CommandOptions:
     is_waived: bool
 
 
+def find_preview(credential: str) -> str:
+    """Return the preview that the environment or `--credential` selects, or `""` for production."""
+    return detect_preview(os.environ) or (credential if credential.startswith(PREVIEW_PREFIX) else "")
+
+
 def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepLifecycle | None:
     """Return the command as a step that may run, or `None` if the node fails but the command doesn't need it.
 
     Raises:
         `StepError`: if all models are refused or still deferred, or a required decision can't be obtained.
+        `ConfigError`: if the project or an option is invalid.
     """
-    project = task.project
+    project, request = task.project, _build_request(task, code, options)
     outputs = project.list_names(task.relations)
 
     def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
@@ -79,7 +87,7 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
         client = RetryingClient(
             create_node_client(options.node), resolve_outage_wait(options.wait_s), notify=log_to_dbt
         )
-        request, started_at = _build_request(task, code, options), client.clock()
+        started_at = client.clock()
         response = request_decision(client, request, options.wait_s, log_wait, code.root)
     except (NodeUnreachableError, ConfigError) as exc:
         # A worker has no local list of governed assets.
@@ -102,13 +110,9 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
 
 def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepRequest:
     project = task.project
-    project.require_distinct_names(task.relations)
+    project.require_distinct_names({*task.relations, *task.tests.values()})
     outputs = project.list_names(task.relations)
     parents = {parent for name in outputs for parent in project.parents[name]}.difference(outputs)
-    checks = (
-        f"{project.tables[model].asset}:{task.manifest.nodes[test].name}"
-        for test, model in task.tests.items()
-    )
     request = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=task.invocation_id,
@@ -121,7 +125,6 @@ def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions
             InputSpec(name)
             for name in (sorted(parents) if outputs else project.list_names(task.tests.values()))
         ],
-        checks=sorted(checks),
         purpose=options.purpose,
         context=measure_context(code),
         wait_s=min(options.wait_s, WAIT_SLICE_S),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -18,14 +17,18 @@ from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
 from comity.steps.dbt_command.data_tests import DataTestReporter
-from comity.steps.dbt_command.decision import CommandOptions, explain_omitted_models, request_permits
+from comity.steps.dbt_command.decision import (
+    CommandOptions,
+    explain_omitted_models,
+    find_preview,
+    request_permits,
+)
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle.errors import NodeUnavailable, StepError, build_node_access_error
 from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.node_access.preview_selection import detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 
 
@@ -34,6 +37,7 @@ class GovernedRun:
 
     Attributes:
         error: The error that keeps all remaining models from being built, if there is one.
+        is_canceled: Whether dbt is canceling its queries, so that an error says nothing about the data.
     """
 
     def __init__(self, task: DbtTask, options: CommandOptions) -> None:
@@ -47,6 +51,7 @@ class GovernedRun:
         self._written: dict[str, str] = {}
         self._statuses: dict[str, str] = {}
         self.error: StepError | None = None
+        self.is_canceled = False
 
     @property
     def response(self) -> StepResponse | None:
@@ -60,16 +65,16 @@ class GovernedRun:
                 stack.callback(self._report_stops, step)
                 stack.enter_context(step.client.summarize_warnings())
                 self._start(step)
-            elif self._names and (preview := detect_preview(os.environ)):
+            elif self._names and (preview := find_preview(self._options.credential)):
                 text = (
                     f"Without a decision, Comity can't check that {preview} overwrites no production table."
                 )
                 raise build_refusal(CodedReason("preview_not_apart", {"realm": preview}, message=text))
         except StepError as error:
             self.error = error
-            self._task.disable_hooks()
             if self._step is None and self._names and not isinstance(error, NodeUnavailable):
                 self._start_independent_tests(code)
+            self._task.disable_hooks(is_testing=bool(self._independent_tests))
         if self.response is not None:
             self._stops = explain_omitted_models(self.response) | self._stops
 
@@ -78,9 +83,9 @@ class GovernedRun:
         self._tests = DataTestReporter(self._task, step, self._written)
         if step.has_permit or not self._names:
             start_models(self._task, step, self._models)
-            step.client.enable_retries(log_to_dbt)
         else:
             self._start_without_permits(step)
+        step.client.enable_retries(log_to_dbt)
 
     def _start_independent_tests(self, code: CodeMeasurement) -> None:
         """Let the inputs' tests run although no model may, because a pass may clear what blocks the models."""
@@ -89,11 +94,12 @@ class GovernedRun:
             if task.tests and (step := request_permits(task, code, self._options)):
                 self._tests = DataTestReporter(task, step, {})
                 start_models(task, step, DbtModels({}))
+                step.client.enable_retries(log_to_dbt)
                 self._independent_tests.update(task.tests)
 
     def _start_without_permits(self, step: StepLifecycle) -> None:
         """Let dbt build ungoverned models and those in audit mode, unless that would replace a protected table."""
-        request = RelationsRequest(list(self._models.ids), realm=detect_preview(os.environ))
+        request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))
         try:
             rules = RelationRules(fetch_relations(step.client, request), self._task.project.models)
         except NodeError as exc:
@@ -113,23 +119,34 @@ class GovernedRun:
             return None
         return self._stops.get(self._names.get(node.unique_id, ""), self.error)
 
+    def should_skip(self, node: Any, *, is_skipped: bool) -> bool:
+        """Make the first stopped models fail with their reason, instead of the source or unit tests before them."""
+        if not self._names or self.find_stop(node) is None:
+            return is_skipped
+        if node.unique_id not in self._names:
+            return True
+        return is_skipped and not self._names.keys().isdisjoint(
+            self._task.project.tables[node.unique_id].parents
+        )
+
     def record_result(self, node: Any, status: str, message: str) -> StepError | None:
         """Record a built model or a test's result, and return the error with which that node must fail, if any."""
         name = self._names.get(node.unique_id, "")
-        with self._lock:
-            try:
-                if name and status == "success" and self._step is not None:
+        try:
+            if name and status == "success" and self._step is not None:
+                with self._lock:
                     self._record_model(self._step, name)
-                elif self._tests is not None:
-                    self._tests.report_result(node, status, message)
-            except StepError as error:
-                if isinstance(error, NodeUnavailable):
-                    # Every further model would replace a table without getting a record.
-                    self.error = error
-                if name:
-                    self._stops[name] = error
-                return error
-            self._statuses[name] = status
+            elif self._tests is not None and not (self.is_canceled and status == "error"):
+                self._tests.report_result(node, status, message)
+        except StepError as error:
+            # Further models would probably replace their tables without getting a record either.
+            self.error = self.error or type(error)(
+                f"The run has stopped. {error}", error.causes, is_local=False, details=error.details
+            )
+            if name:
+                self._stops[name] = error
+            return error
+        self._statuses[name] = status
         return None
 
     def _record_model(self, step: StepLifecycle, name: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
-from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt_command.project import DbtProject
@@ -62,13 +62,24 @@ class DbtTask:
         with self.adapter.connection_named("comity"):
             return hash_model_table(DbtModel(self.adapter, self.manifest.nodes[model], {}))
 
-    def disable_hooks(self) -> None:
-        """Keep dbt from creating schemas and from running `on-run-start` and `on-run-end` hooks."""
+    @property
+    def reads_all_rows(self) -> bool:
+        """Whether queries read whole tables, which even tests don't with `--empty` or `--sample`."""
+        return not any(getattr(self._task.args, name, None) for name in ("EMPTY", "SAMPLE"))
 
-        def list_nothing(*_: object) -> list[object]:
-            return []
+    def disable_hooks(self, *, is_testing: bool) -> None:
+        """Skip the `on-run-end` hooks and, unless tests need them, the `on-run-start` hooks and schema creation."""
+        original = self._task.get_hooks_by_type
 
-        self._task.create_schemas = self._task.get_hooks_by_type = list_nothing
+        def list_hooks(kind: object) -> Any:
+            return original(kind) if is_testing and kind == "on-run-start" else ()
+
+        def create_no_schemas(*_: object) -> None:
+            pass
+
+        self._task.get_hooks_by_type = list_hooks
+        if not is_testing:
+            self._task.create_schemas = create_no_schemas
 
 
 def _format_flag_value(value: Any) -> str:
@@ -79,6 +90,9 @@ def log_to_dbt(text: str, level: int = logging.WARNING) -> None:
     """Log a message as a dbt event, so that it follows dbt's log format, level, and destination."""
     levels = import_module("dbt_common.events.base_types").EventLevel
     event = import_module("dbt_common.events.types").Note(msg=f"Comity: {text.removeprefix('Comity: ')}")
-    import_module("dbt_common.events.functions").fire_event(
-        event, level=levels.INFO if level < logging.WARNING else levels.WARN
-    )
+    fire_event = import_module("dbt_common.events.functions").fire_event
+    try:
+        fire_event(event, level=levels.INFO if level < logging.WARNING else levels.WARN)
+    except get_dbt_error_class():
+        # `--warn-error` can turn any warning into an exception, which must not separate a build from its record.
+        fire_event(event, level=levels.INFO)

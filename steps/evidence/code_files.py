@@ -30,8 +30,10 @@ _DBT_PROJECT: Final = "dbt_project.yml"
 _DBT_SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".yml", ".yaml")
 _SKIP_MARKERS: Final = ("pyvenv.cfg",)
 """Files that mark a directory as containing no project code. `pyvenv.cfg` marks a virtual environment."""
-_DBT_SKIP_MARKERS: Final = (*_SKIP_MARKERS, "manifest.json")
-"""Inside a dbt project, `manifest.json` also marks dbt's output directory."""
+_DBT_SKIP_MARKERS: Final = (*_SKIP_MARKERS, "manifest.json", "partial_parse.msgpack")
+"""Inside a dbt project, these files also mark dbt's output directory."""
+_DBT_USER_FILE: Final = ".user.yml"
+"""The file in which dbt saves a random ID, next to `profiles.yml`."""
 _IGNORED_FOLDERS: Final = frozenset({"__pycache__", "node_modules"})
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _GENERATED_NAME: Final = re.compile(r".*=.*|(?=[0-9]|.{8})[-0-9a-fTZ_.:+ ]+")
@@ -93,7 +95,9 @@ def _collect_code_files(
     except OSError:
         return 1
     in_dbt = in_dbt or _DBT_PROJECT in names
-    code = (name for name in names if name.endswith(suffixes + _DBT_SUFFIXES * in_dbt))
+    code = (
+        name for name in names if name.endswith(suffixes + _DBT_SUFFIXES * in_dbt) and name != _DBT_USER_FILE
+    )
     files |= {prefix + name: file for name in code if (file := folder / name).is_file()}
     in_use_by_folder: dict[str, list[str]] = {}
     for path in in_use:

@@ -156,7 +156,7 @@ class SelectedPartition:
                 text = f"{type(exc).__name__}: {exc}"
             else:
                 # Another library's message may quote the data that it couldn't parse.
-                text = f"Reading it raised {type(exc).__name__}. To see the error, load the asset in Dagster."
+                text = f"Reading it raised {type(exc).__name__}. To see the error, load the asset yourself."
             self.problem = text[:REASON_CHARS_MAX]
 
 

@@ -9,6 +9,10 @@ from pathlib import Path
 from dbt_processes import DbtProcess
 
 
+def _get_node_name(unique_id):
+    return unique_id.split(".")[3 if unique_id.startswith("unit_test.") else 2]
+
+
 class DbtCommand:
     """A finished command, with the status and message of each of dbt's nodes, keyed by the node's name."""
 
@@ -24,7 +28,7 @@ class DbtCommand:
         assert "Traceback" not in self.output, self.output
         file = folder / "target/run_results.json"
         self.artifact = json.loads(file.read_text()) if file.exists() else {"results": []}
-        results = {each["unique_id"].split(".")[2]: each for each in self.artifact["results"]}
+        results = {_get_node_name(each["unique_id"]): each for each in self.artifact["results"]}
         self.statuses = {name: result["status"] for name, result in results.items()}
         self.messages = {name: result["message"] for name, result in results.items()}
 

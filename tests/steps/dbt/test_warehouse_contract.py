@@ -243,7 +243,7 @@ def build_command_cases(adapter):
         f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}',
         [(row[0], HIDDEN) for row in PEOPLE],
     )
-    filtered = 'keep = ["id"]\nwithout_flagged = "refused"\ngeneralize = { born = "year" }'
+    filtered = 'keep = ["id"]\nwithout_flagged = ["refused"]\ngeneralize = { born = "year" }'
     cases = {
         "as_table": (model("table"), filtered, [(1, 1984), (2, 1990), (4, 1992), (5, 1993)]),
         "as_view": (model("view"), masked, hidden),

@@ -1,5 +1,6 @@
 """Tests `comity dbt`, and the commands around it, in a plain DuckDB project with a real node."""
 
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +39,9 @@ pytestmark = [
 EXAMPLE = Path(__file__).parents[3] / "examples/dbt-command"
 MASKED = 'outgoing\nkeep = ["id", "region"]\nmask = { email = "hidden" }'
 POLICY = build_policy_toml({"*/repeat_buyers": MASKED, "*/**": "internal"})
+UNIT_TEST = """unit_tests:
+  - {name: is_empty, model: reader, given: [{input: "ref('history')", rows: []}], expect: {rows: []}}
+"""
 MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
 
 
@@ -129,6 +133,7 @@ def test_failed_test_blocks_only_the_version_that_it_read(shop):
     assert is_readable()
     shop.query("update repeat_buyers set id = id - 10")
     shop.dbt("test").expect(1, few="fail")
+    shop.dbt("build", "--empty", "--select", "few").expect(0, few="pass")
     assert not is_readable()
 
 
@@ -142,7 +147,9 @@ def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop,
     shop.dbt("build").expect(0)
     assert shop.query("select email from repeat_buyers")[0] == ("a@example.org",)
 
-    node.comity("policy", "review", "repeat_buyers", "--keep", "id,region")
+    assert "region" in json.dumps(node.comity("policy", "review", "--check", status=1))
+    policy, entry = shop.folder / "comity/policy.toml", 'pattern = "*/repeat_buyers"'
+    policy.write_text(policy.read_text().replace(entry, f'{entry}\nkeep = ["id", "region"]'))
     node.comity("policy", "publish", "--yes")
     node.comity("audit-mode", "end", "*/**")
     report = node.comity("adopt", "+repeat_buyers")
@@ -178,7 +185,7 @@ def test_workers_and_previews_build_only_their_own_targets(shop):
     DbtCommand(shop.folder, "build", **variables).expect(0)
     version = node.get_latest_version("repeat_buyers")["actuation"]
 
-    node.comity("preview", "open", "pr-1")
+    node.comity("preview", "start", "pr-1", "--class", "data-steward")
     for target, variables, code in (
         ("dev", {}, "relation_mismatch"),
         ("prod", {"COMITY_PREVIEW": "pr-1"}, "preview_not_apart"),
@@ -194,6 +201,7 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     node = shop.node
     shop.start()
     shop.write(history=select("customers", materialized="incremental"), reader=select("history"))
+    (shop.folder / "models/unit.yml").write_text(UNIT_TEST)
     node.stop()
     stopped = shop.dbt("--json", "build").expect(1, customers="error", repeat_buyers="skipped")
     assert (stopped.report["outcome"], shop.query("show tables")) == ("unavailable", [])
@@ -205,7 +213,7 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     shop.query("insert into history select * replace (email as region) from customers")
     restore_node(shop.harness, node, backup)
     node.comity("node", "restore", "--confirm")
-    shop.dbt("run", "-s", "reader").expect(1, reader="error")
+    shop.dbt("build", "-s", "reader").expect(1, reader="error", is_empty="skipped")
     shop.dbt("run").expect(1, repeat_buyers="success", history="error", reader="skipped")
     shop.dbt("run", "--full-refresh").expect(0, history="success", reader="success")
 
@@ -222,10 +230,10 @@ def test_agents_code_needs_review_and_every_coalitions_rules_apply(shop):
 
     def sign(action, holder):
         signer = ("--key", holder.key, "--credential", holder.credential, "--yes")
-        node.comity("code", action, "repeat_buyers", "--checkout", shop.folder, *signer)
+        node.comity("code", action, "customers", "repeat_buyers", "--checkout", shop.folder, *signer)
 
     sign("author", agent)
-    shop.dbt("--wait", "0", "build").expect(1, repeat_buyers="error")
+    shop.dbt("--wait", "0", "build").expect(1, customers="error")
     sign("review", create_officer(node))
     shop.dbt("retry").expect(0, repeat_buyers="success")
     assert agent.query_rows("from repeat_buyers order by id") == MASKED_ROWS
