@@ -39,6 +39,7 @@ nav:
       - Spark: spark.md
       - Delta and Iceberg: lakes.md
       - dbt: dbt.md
+      - dbt without Dagster: dbt-command.md
       - dbt on warehouses: dbt-warehouses.md
       - dbt targets and versions: dbt-relations.md
       - Python, Airflow, Prefect: python.md

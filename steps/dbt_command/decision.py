@@ -39,6 +39,7 @@ from comity.steps.lifecycle.permit_requests import (
     request_decision,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.attesting_client import with_device_kind
 from comity.steps.node_access.governed_assets import is_in_audit_mode, may_be_governed
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import NodeLocation, create_node_client
@@ -77,16 +78,14 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
         `ConfigError`: if the project or an option is invalid.
     """
     project, request = task.project, _build_request(task, code, options)
-    outputs = project.list_names(task.relations)
+    outputs, outage_wait_s = project.list_names(task.relations), resolve_outage_wait(options.wait_s)
 
     def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
         intent = response.intent[:INTENT_ID_CHARS]
         log_to_dbt(f"Waiting up to {remaining_s:.0f} s for {needs} (intent {intent}).", logging.INFO)
 
     try:
-        client = RetryingClient(
-            create_node_client(options.node), resolve_outage_wait(options.wait_s), notify=log_to_dbt
-        )
+        client = RetryingClient(create_node_client(options.node), outage_wait_s, notify=log_to_dbt)
         started_at = client.clock()
         response = request_decision(client, request, options.wait_s, log_wait, code.root)
     except (NodeUnreachableError, ConfigError) as exc:
@@ -126,7 +125,7 @@ def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions
             for name in (sorted(parents) if outputs else project.list_names(task.tests.values()))
         ],
         purpose=options.purpose,
-        context=measure_context(code),
+        context=with_device_kind(measure_context(code)),
         wait_s=min(options.wait_s, WAIT_SLICE_S),
         configuration=task.hash_configuration(),
         sources=project.list_source_files(outputs) if outputs else None,

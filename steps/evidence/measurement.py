@@ -574,7 +574,9 @@ def _hash_mentioned_files(
 
 
 def _hash_files(root: Path, paths: Iterable[Path], tokens: set[bytes] | None) -> dict[str, bytes]:
-    advice = "Specify the package that contains the definitions with govern(defs, code_root=...)."
+    advice = (
+        "Move other files elsewhere or, under Dagster, specify the package with govern(defs, code_root=...)."
+    )
     rows: Any = hash_code_files(paths, root, f"the code location {root}", advice, tokens)
     return dict(rows)
 

@@ -50,7 +50,7 @@ def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[Cod
         asset = AssetName.from_id(str(first.parameters.get("asset", ""))).unescaped_path
         if asset and not response.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             remedy += (
-                " In a Dagster project, you can instead accept an intended change with"
+                " In a Dagster or dbt project, you can instead accept an intended change with"
                 f" `comity adopt {quote_asset_for_shell(asset)}`."
             )
         if response.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):

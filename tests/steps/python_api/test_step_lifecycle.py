@@ -467,7 +467,7 @@ def test_reports_about_python_step_do_not_assume_dagster(clinic):
     assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
     assert "name" in said[0]
     text = "\n".join(map(str, [*said, *errors])).replace("automation/dagster", "")
-    assert "dagster" not in text.replace("In a Dagster project, you can instead", "").lower()
+    assert "dagster" not in text.replace("In a Dagster or dbt project, you can instead", "").lower()
 
 
 def test_step_emits_openlineage_start_and_complete_events(clinic):
