@@ -8,17 +8,17 @@ digest of the test cases, and at most two engines that it accepts (docs/spec/jud
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from importlib import resources
-from typing import Final
+from typing import Final, TypeVar
 
 from comity.attestation.bundles.offline import build_vote_context, read_bundle_without_roots
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.errors import LocalProtocolError
+from comity.protocol.errors import LocalProtocolError, VerificationError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import filter_by_body_type
@@ -30,10 +30,13 @@ _RELEASED_ENGINE_IDS: Final = {
     bytes.fromhex("19d82c3ed28e48a98ac015fd32522990290271129ab5aca60a2752f83962864d"): Edition.THIRD,
     bytes.fromhex("1701ed005089f7d1465bbb6a5278032c8532392665d7a0ad58bbd9d1f47e9b37"): Edition.FOURTH,
     bytes.fromhex("12a6510648676c39e2f7d99732576ad0c7a0f3c76869d334ef5b736f7577419d"): Edition.FIFTH,
+    bytes.fromhex("e2f51900a9e5bad22aa905f44f7c6121adc5d064b2b8a27b0e1484ec956d924f"): Edition.SIXTH,
 }
-"""The engine IDs that earlier editions had when they were released. They are only a hint about which ID to compute
+"""The engine ID that each edition had when it was released. For a node, this is only a hint about which ID to compute
 first.
 """
+
+T = TypeVar("T")
 
 
 def get_vectors_filename(edition: Edition) -> str:
@@ -96,5 +99,22 @@ class _LazyEngineMap(Mapping[bytes, Edition]):
         return len(Edition)
 
 
+class _PinnedEngineMap(_LazyEngineMap):
+    def __getitem__(self, engine: bytes) -> Edition:
+        return _RELEASED_ENGINE_IDS.get(engine) or super().__getitem__(engine)
+
+
 ENGINES: Final[Mapping[bytes, Edition]] = _LazyEngineMap()
 """The edition of each evaluation engine that this release supports, keyed by engine ID."""
+
+
+def verify_with_pinned_engines(verify: Callable[[Mapping[bytes, Edition]], T]) -> T:
+    """Run an offline verification, and compute engine IDs only if it meets an unknown ID or fails.
+
+    Every vote is still re-evaluated. A mismatch may be the fault of this installation, whose computed ID then differs
+    from the pinned one, so the second attempt reports an unsupported engine instead of an invalid bundle.
+    """
+    try:
+        return verify(_PinnedEngineMap())
+    except VerificationError:
+        return verify(ENGINES)

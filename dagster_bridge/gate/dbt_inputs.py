@@ -18,9 +18,10 @@ from comity.dagster_bridge.introspection.dbt_projects import DbtAsset
 from comity.dagster_bridge.introspection.dbt_tables import DbtTables
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.node.client import CodedReason, NodeError, PermittedOutput
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult, InspectionStatus, PartitionName
+from comity.node.client.stored_data_schemas import InspectionStatus, PartitionName
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.live_tables import LiveTable, get_manifest_relation

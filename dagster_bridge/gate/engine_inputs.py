@@ -7,7 +7,7 @@ import importlib.util
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
@@ -29,8 +29,6 @@ from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table, is_written_externally
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
-from comity.steps.engines.contents import measure_for_verification
 from comity.steps.lifecycle.errors import (
     ReadRefused,
     build_input_missing_error,
@@ -40,6 +38,9 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, measure_loaded_value
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import is_spark_batch_frame, is_table
+
+if TYPE_CHECKING:
+    from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 
 
 @dataclass(slots=True)
@@ -199,6 +200,8 @@ class EngineInput:
                 unverified.
         """
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
+        from comity.steps.engines.contents import measure_for_verification
+
         with (
             contextlib.ExitStack() as stack,
             translate_store_errors(ReadRefused, f"Cannot verify {name}", self.lifecycle.response),
@@ -240,6 +243,8 @@ def _open_manager_table(
     manager: Any, input_context: dg.InputContext, stack: contextlib.ExitStack
 ) -> ConnectedTable | None:
     """Open the table that a Dagster database IO manager loads, or return `None` if Comity can't hash it in place."""
+    from comity.steps.engines.connections import open_table
+
     if (table := get_manager_table(manager, input_context)) is not None:
         with contextlib.suppress(ConfigError):
             target = stack.enter_context(open_table(table, ""))

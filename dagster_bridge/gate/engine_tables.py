@@ -26,15 +26,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.enforcement.checking import require_within_permit
 from comity.steps.enforcement.obligations import parse_count_obligations, require_uniform_partitions
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
-from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.engine_base import Engine
-from comity.steps.engines.step_written_tables import (
-    TableStateBeforeStep,
-    inspect_table_after_step,
-    inspect_table_before_step,
-    require_checkable,
-)
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
 from comity.steps.project_stores.enforceable import OutputUnderPermit
@@ -43,7 +35,9 @@ from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
+    from comity.steps.engines.connections import ConnectedTable, PartitionFilter
     from comity.steps.engines.publishing import PublishResult
+    from comity.steps.engines.step_written_tables import TableStateBeforeStep
 
 TRIAL_RESOURCE_KEY: Final = "comity_trial"
 """The key of a resource that exists only in the definitions that `comity dev` runs."""
@@ -63,7 +57,7 @@ class EngineTables:
     data: Mapping[str, DataLocation]
     is_trial: bool = False
     snapshots: dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]] = field(
-        default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]]
+        default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, "TableStateBeforeStep"]]
     )
 
     def get_table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
@@ -110,6 +104,8 @@ class EngineTables:
                 "The asset's function returns a Query, but no target table is configured. Set a"
                 f" comity.Table in the asset's `{DATA}` metadata or in govern(defs, data=...)."
             )
+        from comity.steps.engines.connections import open_table
+
         with open_table(bind_connection_resource(table, context), "/".join(key.path)) as target:
             yield replace(target, log=context.log)
 
@@ -141,6 +137,8 @@ class EngineTables:
                 the declared columns or existing rows exceed the permit, or if an obligation such as masking can't be
                 verified.
         """
+        from comity.steps.engines.step_written_tables import inspect_table_before_step, require_checkable
+
         with translate_store_errors(
             WriteRefused,
             f"Cannot start materializing {get_step_asset_id(context, key)}",
@@ -258,6 +256,8 @@ class EngineTables:
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> dict[str, MeasuredVersion]:
         error_prefix = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
+
         with (
             translate_store_errors(WriteRefused, error_prefix, under_permit.response),
             self.open_table(context, key) as target,
@@ -283,6 +283,8 @@ class EngineTables:
         if not under_permit.requires_inspection or self.is_trial or self.get_table(context, key) is None:
             return
         error_prefix = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        from comity.steps.engines.contents import EngineRows
+
         with (
             translate_store_errors(WriteRefused, error_prefix, under_permit.response),
             self.open_table(context, key) as target,

@@ -51,7 +51,6 @@ from comity.dagster_bridge.gate.preview_writes import check_step_on_local_node, 
 from comity.dagster_bridge.gate.result_inspector import StepResultInspector
 from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, load_asset_sources
 from comity.dagster_bridge.introspection.export_detection import ExportHints
-from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, build_no_retry_tags
 from comity.dagster_bridge.introspection.internals import (
     ResultInspector,
     StepExecutionContext,
@@ -601,6 +600,8 @@ class Gate:
                 definitions=options.definitions,
             )
         if response.outcome == "refuse":
+            from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, build_no_retry_tags
+
             # The step's retry policy sees the failure, but the run's retry policy reads the tags.
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)

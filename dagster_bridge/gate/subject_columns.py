@@ -8,7 +8,7 @@ a new version before committing it (`steps/storage/declared_columns.py`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import dagster as dg
 
@@ -26,10 +26,12 @@ from comity.dagster_bridge.introspection.step_facts import (
     list_output_partitions,
 )
 from comity.node.client import CodedReason, StepResponse
-from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.tables.formats import build_unwritable_error, is_spark_class, is_spark_frame_class
+
+if TYPE_CHECKING:
+    from comity.node.data_subjects.subject_index import SubjectSet
 
 
 def require_indexable_subjects(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.node.client import PermittedOutput
-from comity.node.client.stored_data_schemas import LatestRecord
+from comity.node.client.adoption_schemas import LatestRecord
 from comity.steps.enforcement.existing_data import require_no_pseudonyms
 from comity.steps.enforcement.obligations import (
     has_output_constraints,

@@ -20,7 +20,7 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 )
 from comity.dagster_bridge.projects.declared_table import find_missing_duckdb_file
 from comity.node.client import PermittedOutput, StepResponse
-from comity.node.client.stored_data_schemas import LatestRecord
+from comity.node.client.adoption_schemas import LatestRecord
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
 from comity.steps.enforcement.existing_data import (
     list_values_outside_rows,

@@ -13,8 +13,8 @@ from comity.node.api.context import (
     create_role_routes,
     run_generator_incrementally,
 )
+from comity.node.client.adoption_schemas import InspectionsRequest, InspectionsResponse
 from comity.node.client.stored_data_responses import StoredDataStatus
-from comity.node.client.stored_data_schemas import InspectionsRequest, InspectionsResponse
 from comity.node.intents.execution import inspection_results
 from comity.node.views.stored_data import collect_stored_data_status
 

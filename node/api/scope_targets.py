@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from comity.node.client.adoption_schemas import InspectionsRequest
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.launch_schemas import AbandonRunRequest, LaunchRequest
 from comity.node.client.pool_schemas import PooledQueryRequest
@@ -23,7 +24,6 @@ from comity.node.client.step_schemas import (
     StartRequest,
     StepRequest,
 )
-from comity.node.client.stored_data_schemas import InspectionsRequest
 from comity.node.derived_state.held_run_lookup import HeldRun
 
 IntentTarget: TypeAlias = (

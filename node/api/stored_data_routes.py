@@ -14,18 +14,17 @@ from comity.node.api.context import (
     create_role_routes,
     run_generator_incrementally,
 )
-from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
-from comity.node.client.step_schemas import ReadRequest, RefusalRequest
-from comity.node.client.stored_data_schemas import (
-    PARTITIONS_PER_REQUEST_MAX,
+from comity.node.client.adoption_schemas import (
     AdoptionPlan,
     AdoptionPlanRequest,
     LatestRecord,
     LatestRecordsRequest,
     LatestRecordsResponse,
-    PartitionName,
 )
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
+from comity.node.client.step_schemas import ReadRequest, RefusalRequest
+from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.relations import RelationIndex

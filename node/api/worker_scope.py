@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from comity.node.client.adoption_schemas import InspectionsRequest
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.launch_schemas import AbandonRunRequest, LaunchRequest
 from comity.node.client.pool_schemas import PooledQueryRequest
@@ -27,7 +28,6 @@ from comity.node.client.step_schemas import (
     StartRequest,
     StepRequest,
 )
-from comity.node.client.stored_data_schemas import InspectionsRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_credential_environment

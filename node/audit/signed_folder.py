@@ -21,13 +21,14 @@ import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.bundles.engine_ids import verify_with_pinned_engines
 from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.bundling import ReportBundleBuilder
@@ -144,7 +145,7 @@ def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundl
     """
     data, _ = read_file(folder / name, BUNDLE_BYTES_MAX)
     try:
-        report = verify_bundle(data, roots, ENGINES)
+        report = verify_with_pinned_engines(partial(verify_bundle, data, roots))
     except DecodeError as exc:
         raise DecodeError(f"{name} is corrupt or is not a bundle") from exc
     except VerificationError as exc:

@@ -7,12 +7,7 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Any, TypeVar
 
-from comity.node.client.derived_client import DerivedClient
-from comity.node.client.node_client import NodeClient
-from comity.node.client.node_errors import NodeError
-from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
-from comity.node.client.stored_data_schemas import (
-    PARTITIONS_PER_REQUEST_MAX,
+from comity.node.client.adoption_schemas import (
     AdoptionCandidate,
     AdoptionPlan,
     AdoptionPlanRequest,
@@ -22,9 +17,13 @@ from comity.node.client.stored_data_schemas import (
     LatestRecord,
     LatestRecordsRequest,
     LatestRecordsResponse,
-    PartitionName,
     ProjectGraph,
 )
+from comity.node.client.derived_client import DerivedClient
+from comity.node.client.node_client import NodeClient
+from comity.node.client.node_errors import NodeError
+from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
+from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from functools import cached_property
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.attestation.state_machines.invalidation import resolve_head_version
+from comity.node.client.adoption_schemas import LatestRecord
 from comity.node.client.step_schemas import CodedReason, ColumnAnnotationSpec
-from comity.node.client.stored_data_schemas import LatestRecord
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import is_asset_governed, list_unrecorded_coalitions, require_governance
 from comity.node.derived_state.results import explain_outdated_permit

@@ -67,12 +67,12 @@ from comity.steps.storage.interfaces import (
     describe_asset_partition,
 )
 from comity.steps.storage.samples_and_previews import get_output_folder
-from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
     from comity.steps.lifecycle.fetching import SharedInput
+    from comity.steps.storage.store import Store
 
 INPUTS_MAX: Final = 64
 """The maximum number of input versions to look up when a step fails. A step that reads more is usually reading

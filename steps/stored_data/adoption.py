@@ -17,13 +17,9 @@ from typing import Final
 import msgspec
 
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
+from comity.node.client.adoption_schemas import AdoptionCandidate, InspectionResult, ProjectGraph
 from comity.node.client.step_schemas import StepOutcome
-from comity.node.client.stored_data_schemas import (
-    AdoptionCandidate,
-    InspectionResult,
-    InspectionStatus,
-    ProjectGraph,
-)
+from comity.node.client.stored_data_schemas import InspectionStatus
 from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, SkippedAsset
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INTENT_PARTITIONS_MAX

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from comity.node.client import PermittedOutput
+from comity.node.client.adoption_schemas import LatestRecord
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
-from comity.node.client.stored_data_schemas import LatestRecord, PartitionName
+from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.live_tables import LiveTable, LiveTables, ModelAsset
 from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation

@@ -12,13 +12,12 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput
+from comity.node.client.adoption_schemas import InspectionResult, LatestRecord
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import (
     FAILED_INSPECTIONS,
     INSPECTION_LABELS,
-    InspectionResult,
     InspectionStatus,
-    LatestRecord,
     PartitionName,
 )
 from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.stored_data_schemas import LatestRecord
+from comity.node.client.adoption_schemas import LatestRecord
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit

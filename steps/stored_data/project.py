@@ -22,14 +22,10 @@ from comity.node.client import (
     PermittedOutput,
     StepRequest,
 )
+from comity.node.client.adoption_schemas import InspectionResult, LatestRecord
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import (
-    InspectionResult,
-    LatestRecord,
-    PartitionName,
-    WriteEvidence,
-)
+from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
 from comity.node.client.version_responses import SkippedAsset
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.dbt.live_tables import LiveTables

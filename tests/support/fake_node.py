@@ -21,6 +21,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from comity.node.client.adoption_schemas import (
+    AdoptionPlan,
+    AdoptionPlanRequest,
+    InspectionsRequest,
+    InspectionsResponse,
+    LatestRecord,
+    LatestRecordsRequest,
+    LatestRecordsResponse,
+)
 from comity.node.client.column_schemas import ComparedColumns
 from comity.node.client.governance_schemas import ReleaseRequest, ReleaseResponse
 from comity.node.client.launch_schemas import (
@@ -53,15 +62,6 @@ from comity.node.client.step_schemas import (
     StartResponse,
     StepRequest,
     StepResponse,
-)
-from comity.node.client.stored_data_schemas import (
-    AdoptionPlan,
-    AdoptionPlanRequest,
-    InspectionsRequest,
-    InspectionsResponse,
-    LatestRecord,
-    LatestRecordsRequest,
-    LatestRecordsResponse,
 )
 from comity.node.intents.runs.launches import build_step_request
 

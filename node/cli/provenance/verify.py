@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -213,7 +214,7 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
 
 
 def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
-    from comity.attestation.bundles.engine_ids import ENGINES
+    from comity.attestation.bundles.engine_ids import verify_with_pinned_engines
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import compute_roots_fingerprint
     from comity.node.cli.provenance.verify_content import BundleDescriber
@@ -230,7 +231,9 @@ def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
         return
     try:
         with show_progress("reading the bundle", as_json=as_json) as progress:
-            report = verify_bundle(data, pinned_roots, ENGINES, progress.update)
+            report = verify_with_pinned_engines(
+                partial(verify_bundle, data, pinned_roots, progress=progress.update)
+            )
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_explain_decode_error(data, exc)}") from exc
     decoded = decode_bundle(data)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
-from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.bundles.engine_ids import verify_with_pinned_engines
 from comity.attestation.bundles.roots import Roots, compute_roots_fingerprint
 from comity.attestation.pooling.proofs import PooledReport, verify_pooled_proof
 from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
@@ -30,7 +32,7 @@ _LIMITATIONS = (
 
 
 def verify_pooled_file(data: bytes, pinned_roots: Roots, *, as_json: bool) -> None:
-    report = verify_pooled_proof(decode_pooled_proof(data), pinned_roots, ENGINES)
+    report = verify_with_pinned_engines(partial(verify_pooled_proof, decode_pooled_proof(data), pinned_roots))
     # Omit the counts of individual bins, which would fill several screens. The JSON output includes them.
     query, aggregates = report.question, build_display_table(report.terms, report.pooled, detailed=False)
     value = {

@@ -14,9 +14,10 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
+from comity.node.client.adoption_schemas import AdoptionCandidate, AdoptionPlan, ProjectGraph
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.client.problems import RequestRefusedError, format_clause, format_truncated_list
-from comity.node.client.stored_data_schemas import AdoptionCandidate, AdoptionPlan, ProjectGraph, RecordGap
+from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id

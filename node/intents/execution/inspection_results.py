@@ -8,14 +8,9 @@ from typing import Final
 
 import msgspec
 
+from comity.node.client.adoption_schemas import InspectionResult, InspectionsRequest, InspectionsResponse
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.stored_data_schemas import (
-    PARTITIONS_PER_REQUEST_MAX,
-    InspectionResult,
-    InspectionsRequest,
-    InspectionsResponse,
-    PartitionName,
-)
+from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id

@@ -35,6 +35,11 @@ NOT_NEEDED = (
     "comity.protocol.bodies.execution",
     "comity.protocol.bodies.governance",
     "comity.steps.enforcement.copy_matching",
+    "comity.steps.engines.connections",
+    "comity.steps.engines.restricting",
+    "comity.steps.lakes",
+    "comity.steps.storage.store",
+    "comity.node.client.adoption_schemas",
     "comity.steps.storage.disk.asset_folder",
     "comity.steps.storage.exchange.partner_copies",
 )

@@ -9,9 +9,10 @@ import trio
 
 from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
 from comity.node.client import NodeClient, NodeError, StartRequest
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.step_schemas import FailureRequest
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult, PartitionName
+from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.intents.execution import inspection_results
 from in_process_nodes import InProcessNode
 from worker_host import run_worker_host

@@ -44,18 +44,14 @@ from comity.node.client import (
     WorkerAccess,
     read_worker_access,
 )
+from comity.node.client.adoption_schemas import AdoptionCandidate, LatestRecord, ProjectGraph
 from comity.node.client.column_schemas import ColumnClassesRequest, ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import (
-    AdoptionCandidate,
-    LatestRecord,
-    PartitionName,
-    ProjectGraph,
-)
+from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory

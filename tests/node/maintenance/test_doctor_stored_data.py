@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult
 from comity.node.clock import SystemClock
 from comity.node.maintenance.doctor import run_doctor
 from command_line import run_comity

@@ -7,9 +7,9 @@ import trio
 
 from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
 from comity.node.client import InputSpec, OutputSpec, StartRequest
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult
 from comity.node.derived_state import inspections
 from comity.node.intents.execution import inspection_results
 from comity.protocol.bodies.governance import AssetRule, Export, Purpose

@@ -6,9 +6,9 @@ import pytest
 
 from accessibility import PHONE_SCREENS, find_accessibility_violations
 from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult
 from comity.protocol.bodies.governance import AssetRule, Export
 from in_process_nodes import create_coalition, run_connected_nodes
 from memory_coalition import NORTH, build_policy_body

@@ -12,8 +12,8 @@ import pytest
 
 import comity
 from accessibility import PHONE_SCREENS, find_accessibility_violations
+from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import InspectionResult
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.rows import DAY_S
 from shared_study import SharedStudy
