@@ -57,7 +57,8 @@ def test_dagster_example_exports_only_the_allowlist():
 @pytest.mark.slow
 def test_dbt_example_builds_the_model_without_pii():
     with run_example("dbt") as (work, _), duckdb.connect(work / "clinic/clinic.duckdb") as database:
-        assert database.sql("from partner_export").columns == ["ward", "days"]
+        assert database.sql("from partner_export").columns == ["email", "ward", "days"]
+        assert database.sql("select distinct email from partner_export").fetchall() == [("hidden",)]
 
 
 @pytest.mark.slow
@@ -105,6 +106,7 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
         ("dagster/definitions.py", "quickstart.md"),
         ("dbt/clinic/models/partner_export.sql", "dbt.md"),
         ("dbt/clinic/seeds/schema.yml", "dbt.md"),
+        ("dbt/definitions.py", "dbt.md"),
         ("dbt-command/macros/require_comity.sql", "dbt-command.md"),
         ("exporter/exporter/export.py", "exporter.md"),
         ("exporter/exporter/export_dbt.py", "exporter.md"),

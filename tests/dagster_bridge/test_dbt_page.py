@@ -13,7 +13,7 @@ from playwright.sync_api import sync_playwright
 from browser import CHROMIUM_FLAGS, find_chromium
 from dbt_locations import UNREACHABLE_PROXY
 from doc_policy_rules import publish_rule
-from example_project import add_column_allowlist
+from example_project import apply_documented_entry
 from ports import find_free_ports
 from quick_terminal import QuickTerminal
 from transcripts import DocumentedCommand, DocumentedFile, iter_page_steps
@@ -28,22 +28,6 @@ PROJECT = {
     "clinic/profiles.yml": "clinic:\n  target: dev\n  outputs:\n    dev: {type: duckdb, path: clinic.duckdb}\n",
     "clinic/seeds/patients.csv": "patient_id,email,ward,days\np1,a@example.org,north,306\np2,b@example.org,south,0\n",
     "clinic/models/contacts.sql": "select email from {{ ref('patients') }}\n",
-    "definitions.py": """\
-from pathlib import Path
-
-import dagster as dg
-from dagster_dbt import DbtCliResource, dbt_assets
-
-folder = Path(__file__).parent / "clinic"
-
-
-@dbt_assets(manifest=folder / "target" / "manifest.json")
-def clinic(context: dg.AssetExecutionContext, dbt: DbtCliResource):
-    yield from dbt.cli(["build"], context=context).stream()
-
-
-defs = dg.Definitions(assets=[clinic], resources={"dbt": DbtCliResource(project_dir=str(folder))})
-""",
 }
 """The project that the reader has already. It also has a model that a rule refuses, as in the page's picture."""
 NO_CONTACTS = """
@@ -82,7 +66,7 @@ def test_dbt_walkthrough_governs_existing_project(place: Path) -> None:
             said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
             step.require_shown(said[-1])
             if step.command == "comity node start --detach":
-                add_column_allowlist(PAGE.read_text(), place / "comity/policy.toml")
+                apply_documented_entry(PAGE.read_text(), place / "comity/policy.toml")
             if step.command == "comity policy publish --yes":
                 publish_rule(terminal.type, place, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
@@ -93,10 +77,10 @@ def test_dbt_walkthrough_governs_existing_project(place: Path) -> None:
             if isinstance(process, subprocess.Popen):
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
-    assert len(said) == 11
+    assert len(said) == 12
     DocumentedCommand(
         "", "the run", ("dbt will skip 1 of the selected models", "contacts: contact_data")
-    ).require_shown(said[-3])
+    ).require_shown(said[-4])
     with duckdb.connect(place / "clinic/clinic.duckdb", read_only=True) as database:
         assert database.sql("show tables").fetchall() == [("partner_export",), ("patients",)]
-        assert database.sql("from partner_export").fetchall() == [("north", 306)]
+        assert database.sql("from partner_export").fetchall() == [("hidden", "north", 306)]

@@ -25,7 +25,10 @@ from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
 from comity.steps.tables.formats import UnwritableError
+from example_project import QUICKSTART, apply_documented_entry
 from memory_coalition import build_policy_body
+from quick_terminal import QuickTerminal
+from transcripts import DocumentedFile, iter_page_steps
 
 PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
 REFERENCE = (Path(__file__).parents[2] / "docs/policy-reference.md").read_text()
@@ -116,6 +119,27 @@ def test_policy_setting_compiles_to_documented_obligation(line: str, tmp_path: P
     is_filter = not line.startswith(("pseudonym", "generalize", "mask"))
     expected = [(OBLIGATIONS[line], False), *([(OBLIGATIONS[line], True)] if is_filter else [])]
     assert [(obliges, f"/{EXTRACTS}/*/t" in rule) for obliges, rule in compiled] == expected
+
+
+@pytest.mark.slow
+def test_first_example_masks_the_export_under_the_quickstarts_closed_policy(place: Path) -> None:
+    terminal = QuickTerminal(place)
+    try:
+        for step in iter_page_steps(QUICKSTART.read_text()):
+            if isinstance(step, DocumentedFile):
+                (place / step.name).write_text(step.text)
+                continue
+            if step.command.startswith("comity policy publish"):
+                apply_documented_entry(PAGE, place / "comity/policy.toml")
+            terminal.type(step.command.replace("--closed", "--closed --listen 127.0.0.1:0"))
+            if step.command.startswith("dagster asset materialize"):
+                break
+    finally:
+        terminal.type("comity node stop")
+        terminal.close()
+    export = pd.read_pickle(place / "dagster/storage/partner_export")  # noqa: S301
+    assert list(export) == ["email", "ward", "days"]
+    assert set(export.email) == {"hidden"}
 
 
 def test_page_has_example_for_every_obligation() -> None:

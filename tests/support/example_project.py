@@ -18,6 +18,14 @@ def add_column_allowlist(page: str, policy: Path) -> None:
     policy.write_text(policy.read_text().replace(entry, f"{entry}{line}\n"))
 
 
+def apply_documented_entry(page: str, policy: Path) -> None:
+    """Replace the generated policy entry for `partner_export` with the first TOML block of a manual page."""
+    entry = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)[0]
+    generated = '[[assets]]\npattern = "*/partner_export"\ndata_class = "outgoing"\n'
+    assert generated in policy.read_text()
+    policy.write_text(policy.read_text().replace(generated, entry))
+
+
 def read_example_definitions(*, governed: bool = True) -> str:
     """Return the source of the quickstart's `definitions.py`, with the `govern` call if `governed` is true."""
     steps = iter_page_steps(QUICKSTART.read_text(encoding="utf-8"))

@@ -694,8 +694,11 @@ def test_example_project_runs_under_dagster_and_its_records_verify(warehouse, pl
 
     output = " ".join(done.stdout.decode().split())
     assert done.returncode == 0, output[-3000:]
-    assert [list(row) for row in warehouse.read_schema("example")["partner_export"]] == [["ward", "days"]] * 3
+    rows = warehouse.read_schema("example")["partner_export"]
+    assert [list(row) for row in rows] == [["email", "ward", "days"]] * 3
+    assert {row["email"] for row in rows} == {"hidden"}
     for sentence in (
+        "was masked",
         "was withheld",
         "scanned its values for PII",
         "The table is a view",
