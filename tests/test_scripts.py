@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ast
 import importlib.util
+import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -266,3 +268,29 @@ def test_a_hash_mismatch_does_not_fall_back_to_unpinned_versions(tmp_path):
     assert done.returncode != 0
     assert "doesn't match its hash" in done.stderr
     assert not list(tmp_path.glob("to/sample-*"))
+
+
+def test_compare_manual_reports_changed_passages_but_not_moved_ones(tmp_path: Path) -> None:
+    for folder in ("scripts", "docs"):
+        (tmp_path / folder).mkdir()
+    script = shutil.copy(ROOT / "scripts/compare-manual", tmp_path / "scripts")
+    readme = tmp_path / "README.md"
+    readme.write_text("See [the\nguide](a.md).\n\n1. Start.\n2. Wait 5 seconds.\n\n| a | b |\n| c | d |\n")
+    command = ["sh", "-c", "git init -q && git add README.md && git write-tree"]
+    tree = subprocess.check_output(command, cwd=tmp_path, text=True).strip()
+
+    def compare(*arguments: str) -> subprocess.CompletedProcess[str]:
+        invocation = [sys.executable, script, *arguments]
+        return subprocess.run(invocation, capture_output=True, text=True, check=False)
+
+    (tmp_path / "docs/new.md").write_text("- Start.\n\nSee [the guide](b.md#c).\n\n| c | d |\n| a | b |\n")
+    readme.write_text("Wait 5 seconds.\n")
+    assert compare(tree).returncode == 0
+
+    readme.write_text("Wait 6 seconds.\n")
+    done = compare(tree, "--json")
+    assert done.returncode == 1
+    (gone,) = json.loads(done.stdout)["gone"]
+    assert (gone["page"], gone["text"]) == ("README.md", "Wait 5 seconds.")
+    assert gone["closest"] == {"page": "README.md", "text": "Wait 6 seconds."}
+    assert compare("no-such-revision").returncode == 2
