@@ -21,7 +21,9 @@ from typing import Final
 from benches.figures import build_metric, compute_spread, describe_machine, format_metrics
 
 COMITY: Final = [str(Path(sys.executable).with_name("comity"))]
-BASELINE_COMMANDS: Final = {name: [sys.executable, "-c", f"import {name}"] for name in ("typer", "pandas")}
+BASELINE_COMMANDS: Final = {
+    name: [sys.executable, "-c", f"import {name}"] for name in ("typer", "pandas", "dagster, pandas")
+}
 COMMANDS: Final = {
     "why": ([*COMITY, "why", "first"], "typer"),
     "waiting": ([*COMITY, "waiting"], "typer"),
@@ -30,6 +32,10 @@ COMMANDS: Final = {
     "decision list": ([*COMITY, "decision", "list"], "typer"),
     "verify": ([*COMITY, "verify", "first.bundle", "--roots", "node/roots.toml"], "typer"),
     "script": ([sys.executable, "step.py", "again"], "pandas"),
+    "bridge": (
+        [sys.executable, "-c", "import dagster, pandas; from comity.dagster_bridge import govern"],
+        "dagster, pandas",
+    ),
 }
 """Each command to measure, with the library whose import time is its baseline."""
 STEP: Final = """\

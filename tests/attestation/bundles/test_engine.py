@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from functools import cache, partial
+from operator import itemgetter
 from pathlib import Path
 
 import msgspec
@@ -15,10 +17,13 @@ from comity.attestation.bundles.engine_ids import (
     compute_results_digest,
     compute_vectors_digest,
     read_conformance_vectors,
+    verify_with_pinned_engines,
 )
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.protocol.decision_inputs.editions import Edition, select_engine
+from command_line import run_comity
 from conformance import build_conformance_bundle
+from study_coalitions import HOME_POLICY, NORTH, run_study_harness
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
 
@@ -80,3 +85,40 @@ def test_engine_id_changes_when_vote_expiry_changes(monkeypatch: pytest.MonkeyPa
     original = judgement_module._compute_vote_expiry
     monkeypatch.setattr(judgement_module, "_compute_vote_expiry", lambda *given: original(*given) - 1)
     assert compute_results_digest(read_conformance_vectors()) != honest
+
+
+@pytest.fixture
+def self_tests(monkeypatch):
+    """The editions whose engine ID gets computed. The process's cache is neither used nor changed."""
+    editions, compute = [], cache(compute_engine_id.__wrapped__)
+    monkeypatch.setattr(
+        engine_module, "compute_engine_id", lambda edition: editions.append(edition) or compute(edition)
+    )
+    return editions
+
+
+@pytest.mark.slow
+def test_verifier_runs_the_self_test_only_before_blaming_a_bundle(self_tests, monkeypatch):
+    with run_study_harness() as harness:
+        harness.create_coalition("home", [node := harness.member(NORTH)], HOME_POLICY)
+        node.make("table")
+        node.comity("lineage", "export", "table", "--out", bundle := harness.place / "bundle")
+        node.stop()
+        verify = partial(
+            run_comity, "verify", bundle, "--roots", node.home / "roots.toml", "--json", status=0
+        )
+        self_tests.clear()
+        assert (verify().json["votes_rejudged"], self_tests) == (1, [])
+
+        original = judgement_module._compute_vote_expiry
+        monkeypatch.setattr(judgement_module, "_compute_vote_expiry", lambda *given: original(*given) - 1)
+        # The cached self-test still passes, so the bundle is to blame.
+        verify(status=1)
+        monkeypatch.setattr(engine_module, "compute_engine_id", compute_engine_id.__wrapped__)
+        assert verify().json["level"] == "signed"
+
+
+def test_pinned_ids_are_the_golden_ones(self_tests):
+    for edition, golden in json.loads(GOLDEN.read_text()).items():
+        assert str(verify_with_pinned_engines(itemgetter(bytes.fromhex(golden["engine"])))) == edition
+    assert self_tests == []
