@@ -72,6 +72,7 @@ nav:
       - Code reviews: code-review.md
       - AI agents: agents.md
   - Audit:
+      - Verify a report: verify.md
       - Privacy questions: privacy-officer.md
       - Audit log and lineage: audit.md
       - Log witnesses: witnesses.md
@@ -84,16 +85,20 @@ nav:
       - Remote access: remote-access.md
       - Troubleshooting: troubleshooting.md
       - Backup and recovery: recovery.md
-      - Performance: performance.md
+      - Upgrade: upgrade.md
   - Security:
       - Infrastructure review: infrastructure.md
       - Guarantees and limits: threats.md
       - Trust tiers and attestation: attestation.md
   - Reference:
+      - Glossary: glossary.md
+      - Performance: performance.md
       - Advanced topics:
           - dagster-reference.md
           - stores-reference.md
           - sql-reference.md
+          - dbt-reference.md
+          - exports-reference.md
           - policy-reference.md
           - sharing-reference.md
           - node-reference.md

@@ -18,18 +18,11 @@ from manual.words import count_words
 from system_tools import skip_or_fail_in_ci
 
 NAMED_BY_RELEASES = (
-    *(
-        "attestation",
-        "audit",
-        "causes",
-        "dagster",
-        "dagster-reference",
-        "dev",
-        "exec",
-        "formats",
-        "json",
-        "logs",
-    ),
+    *("attestation", "audit", "causes", "dagster", "dagster-reference", "dev", "exec", "formats", "join"),
+    *("json", "kubernetes", "logs", "masking", "offer", "policies", "policy-reference", "pool", "python"),
+    *("quickstart", "recovery", "remote-access", "stores", "troubleshooting", "workloads"),
+    *("reference/causes", "reference/json", "reference/metrics", "reference/report"),
+    *("reference/rule-attributes", "reference/settings"),
     *("metrics", "operate", "rules", "threats", "values", "recovery/lost-key", "recovery/stolen-key"),
     *("runbooks/certificate-ends", "runbooks/clock", "runbooks/credential-ends", "runbooks/disk-filling"),
     *("runbooks/intent-deferred", "runbooks/member-behind", "runbooks/member-unreachable"),
@@ -45,6 +38,7 @@ RELEASED_ANCHORS = {
         *("something-else-expires", "log-is-not-witnessed", "disk-was-set-back"),
         *("member-contradicted-itself", "disk-is-filling"),
     ),
+    "workloads.md": ("trust-the-dagster-daemon-as-a-launcher",),
 }
 """Anchors that messages and alerts in released versions link to. Keep a renamed one as an `<a id>`."""
 DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*\d)[0-9a-f]{7,8}\b(?!\.\.\.)")

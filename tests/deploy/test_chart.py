@@ -25,7 +25,7 @@ from system_tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-MANUAL = (ROOT / "docs/kubernetes.md").read_text()
+MANUAL = (ROOT / "docs/kubernetes.md").read_text() + (ROOT / "docs/upgrade.md").read_text()
 DAGSTER_VALUES = yaml.safe_load((ROOT / "deploy/helm/dagster-values.yaml").read_text())
 INSTALL, SERVE, PARTNERS = "Install the node", "Serve metrics and the web UI", "Connect to partners"
 SIGNED = "--organization-key - < organization.pem"

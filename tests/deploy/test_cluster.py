@@ -526,7 +526,7 @@ def test_upgrade_from_0_5_0_to_chart_loses_no_record(cluster, tmp_path):
     before = clinic.list_records()
 
     clinic.follow("Back up")
-    clinic.follow("Move from the plain manifest to the chart")
+    clinic.follow("Move from the plain manifest to the chart", page="upgrade.md")
     clinic.follow("Upgrade")
 
     assert comity.__version__ in clinic.run_on_node("comity --version")

@@ -19,6 +19,12 @@ def test_documented_commands_exist() -> None:
     assert find_invalid_commands(PAGE) == []
 
 
+def test_documented_upgrade_commands_exist() -> None:
+    page = (ROOT / "docs/upgrade.md").read_text().partition("## Compatibility")[0]
+    assert extract_commands(page)
+    assert find_invalid_commands(page) == []
+
+
 def test_documented_container_arguments_are_valid_command() -> None:
     told = re.findall(r"comity-node \\\n +(init .*)$", PAGE, re.MULTILINE)
     assert len(told) == 1

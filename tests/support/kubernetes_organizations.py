@@ -64,15 +64,15 @@ class Organization:
     def write_values(self, values: dict[str, Any]) -> None:
         (self.directory / "comity-values.yaml").write_text(yaml.safe_dump(values))
 
-    def read_commands(self, heading: str, block: int = 0) -> list[str]:
+    def read_commands(self, heading: str, block: int = 0, page: str = "kubernetes.md") -> list[str]:
         """Return the commands in a block of the manual, with this organization's namespaces."""
-        text = read_blocks(heading, "sh")[block].replace("\\\n", "")
+        text = read_blocks(heading, "sh", page)[block].replace("\\\n", "")
         text = re.sub(r"(-n |serviceaccount:)dagster\b", rf"\1{self.pipelines}", text)
         return text.replace("-n comity ", f"-n {self.namespace} ").splitlines()
 
-    def follow(self, heading: str, block: int = 0) -> None:
+    def follow(self, heading: str, block: int = 0, page: str = "kubernetes.md") -> None:
         """Run the commands in a block of the manual."""
-        for command in self.read_commands(heading, block):
+        for command in self.read_commands(heading, block, page):
             self.run(command)
 
     def run(self, script: str, stdin: str = "") -> str:

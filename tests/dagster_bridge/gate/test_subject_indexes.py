@@ -139,7 +139,8 @@ async def test_commands_in_audit_docs_run_as_written(place: Path, monkeypatch: p
         )
 
     monkeypatch.chdir(place)
-    steps = list(iter_page_steps(PAGE.read_text()))
+    auditor_guide = PAGE.with_name("verify.md").read_text().partition("## Compare with")[0]
+    steps = list(iter_page_steps(PAGE.read_text() + auditor_guide))
     (added,) = (each.text for each in steps if isinstance(each, DocumentedFile))
     project = read_example_definitions().replace(
         "defs = dg.Definitions(assets=[", f"{added}\n\ndefs = dg.Definitions(assets=[triage, "
@@ -152,7 +153,7 @@ async def test_commands_in_audit_docs_run_as_written(place: Path, monkeypatch: p
         assert await in_thread(materialize)
         for example in commands:
             example.require_shown(await in_thread(typed, example.command))
-    assert len(commands) == 9
+    assert len(commands) == 10
 
 
 @pytest.mark.slow
