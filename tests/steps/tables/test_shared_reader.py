@@ -46,7 +46,7 @@ READERS = {
     "steps/share_checks/uploaded_tables.py": "the node checks raw dictionary pages, and passes no value on",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
-    "dagster_bridge/projects/table_discovery.py": "the first line of a seed, as dbt reads it",
+    "steps/dbt/discovery.py": "the first line of a seed, as dbt reads it",
 }
 
 
