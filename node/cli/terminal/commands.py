@@ -130,6 +130,10 @@ _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
 class RootCommandGroup(TyperGroup):
     """The top-level `comity` command group. With `--json`, it reports usage errors as JSON, like any other error."""
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        _hide_flag_metavars(self)
+
     def invoke(self, ctx: Any) -> Any:
         """Run a command, rewording Typer's error for an invalid option value to state the allowed values."""
         try:
@@ -189,7 +193,6 @@ class RootCommandGroup(TyperGroup):
     ) -> Any:
         argv = list(sys.argv[1:] if args is None else args)
         invocation.set_running_command(argv)
-        _hide_flag_metavars(self)
         run = functools.partial(super().main, argv, prog_name, complete_var)
         if "--json" not in argv or not standalone_mode:
             return run(standalone_mode, windows_expand_args, **extra)
