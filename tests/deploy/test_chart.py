@@ -18,6 +18,7 @@ import yaml
 from chart_pod import CHART, SECRET, TIMEOUT_S, LocalPod, find_object, render_chart, run_helm
 from comity.node.coalition.cards import read_card
 from comity.node.node_dir.config import iter_settings, read_config
+from forked_launcher import serve_forked_launcher
 from in_process_nodes import create_short_temp_dir
 from kubernetes_api import ISSUER, KubernetesApi, require_program, run_kubernetes_api
 from manual.chart_schema import SET_BY_CHART
@@ -53,8 +54,8 @@ CREATE_KEY, HELM_INSTALL, INIT, TRUST, CREATE_CONFIG_MAP, ALLOW_IMAGE = read_com
 
 @contextmanager
 def create_pod(**values: Any) -> Iterator[LocalPod]:
-    with create_short_temp_dir() as root:
-        pod = LocalPod(root, read_values() | values)
+    with create_short_temp_dir() as root, serve_forked_launcher() as programs:
+        pod = LocalPod(root, read_values() | values, programs)
         try:
             pod.run(CREATE_KEY)
             yield pod

@@ -44,9 +44,12 @@ def find_object(objects: list[dict[str, Any]], kind: str) -> dict[str, Any]:
 
 
 class LocalPod:
-    """One release of the chart. `root` is both the pod's file system and the operator's working directory."""
+    """One release of the chart. `root` is both the pod's file system and the operator's working directory.
 
-    def __init__(self, root: Path, values: dict[str, Any]) -> None:
+    `programs` is the first directory on the pod's `PATH`.
+    """
+
+    def __init__(self, root: Path, values: dict[str, Any], programs: Path) -> None:
         self.root, self.values, self.volume = root, values, root / "var/lib/comity"
         self.volume.mkdir(parents=True)
         self.ports = dict(zip(("partners", "workers", "metrics", "webUi"), find_free_ports(4), strict=True))
@@ -57,7 +60,7 @@ class LocalPod:
             TMPDIR=str(self.volume),
             PYTHONUNBUFFERED="1",
         )
-        self.environment["PATH"] = f"{Path(sys.executable).parent}:/usr/bin:/bin"
+        self.environment["PATH"] = f"{programs}:{Path(sys.executable).parent}:/usr/bin:/bin"
         self.process: subprocess.Popen[bytes] | None = None
         self._template: dict[str, Any] = {}
 
