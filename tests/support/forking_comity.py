@@ -5,7 +5,8 @@
 Starting a command this way takes 20 ms of CPU time instead of 2 to 5 s. The command behaves like
 `python -m comity.node.cli`: it has its own process ID, standard streams, environment, and working directory, and it can
 be killed. Its exit status is reported through a dedicated pipe. If the command starts another `comity` process, as
-`comity dev` does, that process is forked in the same way.
+`comity dev` does, that process is forked in the same way. If the arguments start with `-m MODULE`, the process runs
+that module instead.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import importlib
 import io
 import json
 import os
+import runpy
 import select
 import signal
 import socket
@@ -176,6 +178,7 @@ def _prepare_for_tests() -> None:
 
     The demo also uses this fork server, but it measures each step in full.
     """
+    importlib.import_module("comity.steps.agent_queries.runner")
     sys.path.append(os.path.dirname(__file__))  # noqa: PTH120  # sys.path contains strings
     shortcuts = importlib.import_module("shortcuts")
     sys.path.pop()
@@ -206,6 +209,14 @@ def _run_command(words: Sequence[str]) -> int:
     return 0
 
 
+def _run_module(words: Sequence[str]) -> int:
+    """Run a module with arguments, as `python -m` does."""
+    sys.argv = list(words)
+    sys.modules.pop(words[0], None)
+    runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+    return 0
+
+
 if __name__ == "__main__":
     number, for_tests = int(sys.argv[1]), "tests" in sys.argv[2:]
     gc.disable()
@@ -225,4 +236,4 @@ if __name__ == "__main__":
         given = _serve_fork_requests(told)
     subprocess.Popen = _ForkingPopen
     # Skip interpreter shutdown, which would touch every object and so copy the memory shared with the parent.
-    os._exit(_run_command(given))
+    os._exit(_run_module(given[1:]) if given[:1] == ["-m"] else _run_command(given))

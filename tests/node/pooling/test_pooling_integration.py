@@ -10,6 +10,7 @@ import pytest
 import comity
 import command_line
 from comity.node.client import NodeError, pool_client
+from comity.node.client.runner_pipe import JobProcess
 from comity.protocol.serialization.body_decoding import decode_body
 from pooling_study import (
     TOTAL_SQL,
@@ -215,7 +216,9 @@ def runners_of(site):
             yield int(process.name)
 
 
-def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path):
+def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path, monkeypatch):
+    # `runners_of` needs the runners' own command lines, which forked runners lack.
+    monkeypatch.setattr("comity.node.agents.runners.JobProcess", JobProcess)
     with run_study_harness() as here:
         members = institute, north, south, east = [
             here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)
