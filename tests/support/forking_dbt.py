@@ -8,6 +8,7 @@ It works like `tests/support/forking_comity.py`. The first argument of a command
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import hashlib
@@ -17,6 +18,8 @@ import os
 import shutil
 import socket
 import sys
+import threading
+import time
 import uuid
 from importlib.metadata import distribution
 from pathlib import Path
@@ -24,6 +27,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 import jinja2
+from dbt.adapters.duckdb.connections import DuckDBConnectionManager
 from dbt.adapters.factory import FACTORY
 from dbt.cli.main import cli, dbtRunner
 from dbt_common.tests import enable_test_caching
@@ -33,28 +37,62 @@ from comity.steps.dbt.__main__ import main
 sys.path.insert(0, str(Path(__file__).parent))
 from forking_comity import _serve_fork_requests
 
+# dbt imports every module on the path whose name starts with `dbt_`, and ours would import Dagster.
+del sys.path[0]
+
+run_comity = distribution("comity").entry_points.select(group="console_scripts")["comity"].load()
+
+PRELOADED_MODULES = (
+    "comity.node.sql_tracing.tracing",
+    "comity.steps.enforcement.restriction",
+    "sqlglot.dialects.duckdb",
+    "sqlglot.dialects.postgres",
+    "sqlglot.dialects.snowflake",
+)
+"""Governed commands import these, and pandas with them, once they have a model to check."""
 WARM_UP_PROJECT = {
     "dbt_project.yml": "{name: any, profile: any, flags: {send_anonymous_usage_stats: false}}",
-    # Use a PostgreSQL profile, because dbt would start threads for DuckDB.
-    "profiles.yml": "{any: {target: dev, outputs: {dev: "
-    "{type: postgres, host: none, port: 1, user: any, password: any, dbname: any, schema: any}}}}",
-    "models/one.sql": "select 1 as id",
-    "models/schema.yml": "models: [{name: one, columns: [{name: id, data_tests: [not_null]}]}]",
+    "profiles.yml": """any: {outputs: {
+        duckdb: {type: duckdb},
+        postgres: {type: postgres, host: /none, port: 1, user: any, password: any, dbname: any, schema: any},
+        snowflake: {type: snowflake, host: 127.0.0.1, port: 1, account: any, user: any, database: any, schema: any}
+    }}""",
+    "models/one.sql": "{{ config(materialized='table', post_hook='select 1') }} select * from {{ ref('two') }}",
+    "models/three.sql": "select * from {{ ref('one') }}",
+    "models/schema.yml": "{models: [{name: one, columns: [{name: id, data_tests: [not_null]}]}],"
+    " sources: [{name: raw, tables: [{name: four}]}]}",
     "seeds/two.csv": "id\n2\n",
 }
+WARM_UP_COMMANDS = (("parse", "postgres"), ("parse", "snowflake"), ("build", "duckdb"))
+"""Parsing doesn't connect to a warehouse, and the DuckDB database is in memory."""
+THREAD_EXIT_TIMEOUT_S = 30
 
 
 def _warm_up_dbt() -> None:
-    """Parse a dummy project, so that dbt caches what all projects share, such as file schemas and built-in macros."""
+    """Build a dummy project, so that dbt caches what all projects share: schemas, serializers, and adapter macros."""
     with TemporaryDirectory() as folder:
+        # The Snowflake driver locates its settings when it is imported. Keep it away from the user's.
+        os.environ["SNOWFLAKE_HOME"] = folder
         for name, text in WARM_UP_PROJECT.items():
             path = Path(folder, name)
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
-        # The static parser also starts threads.
+        # The static parser starts threads that never stop.
         flags = ("--quiet", "--log-level-file", "none", "--no-static-parser")
-        result = dbtRunner().invoke([*flags, "parse", "--project-dir", folder, "--profiles-dir", folder])
-        assert result.success, result.exception
+        folders = ("--project-dir", folder, "--profiles-dir", folder)
+        for command, target in WARM_UP_COMMANDS:
+            result = dbtRunner().invoke([*flags, command, "--target", target, *folders])
+            assert result.success, result.exception
+    DuckDBConnectionManager.close_all_connections()
+    FACTORY.reset_adapters()
+
+
+def _wait_for_threads_to_exit() -> None:
+    """Wait for the warm-up's threads, which can still be exiting after they have been joined."""
+    threads, deadline = Path("/proc/self/task"), time.monotonic() + THREAD_EXIT_TIMEOUT_S
+    while threads.exists() and len(list(threads.iterdir())) > 1:
+        assert time.monotonic() < deadline, "Forking is safe only in a single-threaded process."
+        threading.Event().wait(0.01)
 
 
 def _cache_compiled_templates(folder: Path) -> None:
@@ -75,19 +113,37 @@ def _cache_compiled_templates(folder: Path) -> None:
     jinja2.Environment.compile = compile_with_cache
 
 
+def _run_program(program: str, arguments: list[str]) -> None:
+    if program == "comity":
+        # The CLI reconfigures its streams, which fails on a pipe if the server's own streams were seekable.
+        sys.stdout, sys.stderr = (os.fdopen(fd, "w", buffering=1, closefd=False) for fd in (1, 2))
+        sys.argv = ["comity", *arguments]
+        sys.exit(run_comity() or 0)
+    sys.argv = ["dbt", *arguments]
+    if program == "held":
+        main(arguments)
+    cli(prog_name="dbt")
+
+
+def _exit_quickly(status: int) -> None:
+    """Exit as Python does, but without unloading the modules, which would copy the memory shared with the server."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status)
+
+
 if __name__ == "__main__":
     number, templates = int(sys.argv[1]), Path(mkdtemp(prefix="templates-"))
     _cache_compiled_templates(templates)
-    FACTORY.load_plugin("duckdb")
-    # Governed commands import these, and pandas and sqlglot with them, once they have a model to check.
-    for module in ("comity.steps.enforcement.restriction", "comity.node.sql_tracing.tracing"):
+    for module in PRELOADED_MODULES:
         importlib.import_module(module)
-    run_comity = distribution("comity").entry_points.select(group="console_scripts")["comity"].load()
     # This makes dbt cache each parsed macro by its text.
     enable_test_caching()
     _warm_up_dbt()
-    threads = Path("/proc/self/task")
-    assert not threads.exists() or len(list(threads.iterdir())) == 1, "a fork is safe without threads alone"
+    gc.collect()
+    _wait_for_threads_to_exit()
     gc.freeze()
     with socket.socket(fileno=number) as asked:
         try:
@@ -95,12 +151,10 @@ if __name__ == "__main__":
         except SystemExit:
             shutil.rmtree(templates)
             raise
-    if program == "comity":
-        # The CLI reconfigures its streams, which fails on a pipe if the server's own streams were seekable.
-        sys.stdout, sys.stderr = (os.fdopen(fd, "w", buffering=1, closefd=False) for fd in (1, 2))
-        sys.argv = ["comity", *arguments]
-        sys.exit(run_comity())
-    sys.argv = ["dbt", *arguments]
-    if program == "held":
-        main(arguments)
-    cli(prog_name="dbt")
+    try:
+        _run_program(program, arguments)
+    except SystemExit as exc:
+        if isinstance(exc.code, int):
+            _exit_quickly(exc.code)
+        raise
+    _exit_quickly(0)
