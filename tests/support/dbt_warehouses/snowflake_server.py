@@ -1,15 +1,17 @@
 """Runs fakesnow as a server, with a query log and workarounds for the features that it lacks."""
 
+import gc
 import gzip
 import importlib
 import json
+import re
 from functools import partial
 
 import duckdb
 import snowflake.connector
 import uvicorn
 from fakesnow.cursor import FakeSnowflakeCursor
-from sqlglot import exp
+from sqlglot import exp, parse_one
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
@@ -30,6 +32,9 @@ _split_statement = FakeSnowflakeCursor._transform_explode
 _execute = FakeSnowflakeCursor._execute
 _temporaries = {}
 """For each connection, the statements that drop its temporary relations."""
+_self_test_responses = {}
+"""A result cache for Comity's self-tests, which read only literals and are repeated by every dbt process."""
+_DBT_COMMENT = re.compile(r'/\* \{"app": "dbt".*?\*/')
 
 
 def split_statement(cursor, statement):
@@ -70,6 +75,19 @@ def execute(cursor, statement, params=None):
     _execute(cursor, statement, params)
 
 
+def describe_last_statement(cursor):
+    # fakesnow would parse and regenerate the statement, which is already in DuckDB's dialect.
+    return cursor._duck_conn.execute(f"describe {cursor._last_sql}", cursor._last_params).fetchall()
+
+
+def reads_only_samples(sql):
+    if "comity_samples" not in sql:
+        return False
+    query = parse_one(sql, read="snowflake")
+    tables = {table.name for table in query.find_all(exp.Table)}
+    return isinstance(query, exp.Query) and tables == {"comity_samples"}
+
+
 def roll_back_if_aborted(connection):
     """Keep a session usable after an error. DuckDB rejects all statements until a rollback, but Snowflake doesn't."""
     try:
@@ -97,8 +115,15 @@ async def handle_query(request):
     body = await request.body()
     query = json.loads(gzip.decompress(body) if request.headers.get("Content-Encoding") == "gzip" else body)
     log_query(query["sqlText"], query.get("bindings"))
+    connection = server.to_conn(server.to_token(request))
+    sql = _DBT_COMMENT.sub("", query["sqlText"])
+    key = (sql, query.get("describeOnly"), connection.database, connection.schema)
+    if key in _self_test_responses:
+        return _self_test_responses[key]
     response = await server.query_request(request)
-    roll_back_if_aborted(server.to_conn(server.to_token(request))._duck_conn)
+    if not query.get("bindings") and json.loads(response.body)["success"] and reads_only_samples(sql):
+        _self_test_responses[key] = response
+    roll_back_if_aborted(connection._duck_conn)
     if response.status_code == 500:
         # The connector would retry an internal error indefinitely.
         message = "fakesnow failed to run the statement. See server.log in the warehouse's folder."
@@ -111,6 +136,8 @@ async def handle_query(request):
 if __name__ == "__main__":
     FakeSnowflakeCursor._transform_explode = split_statement
     FakeSnowflakeCursor._execute = execute
+    FakeSnowflakeCursor._describe_last_sql = describe_last_statement
+    gc.freeze()
     server.shared_fs.duck_conn.execute("set threads = 1; set autoinstall_known_extensions = false")
     server.app.routes[:0] = [
         Route("/session/v1/login-request", handle_login, methods=["POST"]),
