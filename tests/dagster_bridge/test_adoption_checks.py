@@ -76,7 +76,9 @@ def outcomes(tmp_path_factory):
             project.add(name, value, store)
         project.write_outside()
         files = project.read_files()
-        results = project.inspect(), project.adopt(), project.inspect()
+        # While one connection is open, DuckDB doesn't restart the database for each of the hundreds of checks.
+        with project.build_definitions(is_governed=False).resources["warehouse"].get_connection():
+            results = project.inspect(), project.adopt(), project.inspect()
         assert project.read_files() == files
         yield results
 

@@ -74,6 +74,8 @@ def test_pytest_passes_on_a_machine_without_a_node(
         monkeypatch.delitem(sys.modules, name, raising=False)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    # The project uses no installed plugin, and finding them reads the file list of every package.
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     status = pytest.main(["-p", "no:cacheprovider", f"--rootdir={tmp_path}", "--confcutdir=.", "."])
     said = capsys.readouterr().out
     for name in files:
