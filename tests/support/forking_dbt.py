@@ -43,7 +43,9 @@ del sys.path[0]
 run_comity = distribution("comity").entry_points.select(group="console_scripts")["comity"].load()
 
 PRELOADED_MODULES = (
+    "comity.node.cli.running.dbt",
     "comity.node.sql_tracing.tracing",
+    "comity.steps.dbt_command.command",
     "comity.steps.enforcement.restriction",
     "sqlglot.dialects.duckdb",
     "sqlglot.dialects.postgres",
