@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
@@ -46,12 +46,6 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.enforcement.restriction import iter_nested_columns, restrict_table
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.spark_frames import (
-    FrameRows,
-    arrange_frame_columns,
-    open_frame_as_view,
-    restrict_spark_frame,
-)
 from comity.steps.project_stores.stored_content import (
     DataLocation,
     ExistingTable,
@@ -65,6 +59,9 @@ from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error, is_spark_frame_class
 from comity.steps.tables.pandas_types import STRING_TYPES
 from comity.steps.tables.table_inspection import InspectedTable, find_column_names, inspect_table_value
+
+if TYPE_CHECKING:
+    from comity.steps.project_stores.spark_frames import FrameRows
 
 _INDEX_COLUMN_NAME: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """Matches the column names under which stores save a pandas row index."""
@@ -144,6 +141,8 @@ def _restrict_spark_frame_for_store(
     summary = ValueSummary(None, frame.columns, had_data=had_data)
     if not has_output_constraints(first):
         return frame, summary
+    from comity.steps.project_stores.spark_frames import arrange_frame_columns, restrict_spark_frame
+
     part = restrict_spark_frame(frame, first)
     withheld = part.restricted.columns_withheld
     if withheld or is_withholding_data(first):
@@ -291,6 +290,8 @@ def verify_stored_table(
         return _verify_against_permit(measurement, _StoredTable(seen, output, summary))
     if is_engine_table(measurement.media_type) and measurement.bound_by == "table":
         seen = replace(seen, count_rows=partial(int, measurement.rows))
+    from comity.steps.project_stores.spark_frames import FrameRows, open_frame_as_view
+
     with open_frame_as_view(seen.spark_frame, redact=True) as (engine, rows):
         stored = _StoredSparkTable(seen, output, summary, FrameRows(engine, rows, "older"))
         return _verify_against_permit(measurement, stored)

@@ -38,6 +38,7 @@ NOT_NEEDED = (
     "comity.steps.engines.connections",
     "comity.steps.engines.restricting",
     "comity.steps.lakes",
+    "comity.steps.project_stores.spark_frames",
     "comity.steps.storage.store",
     "comity.node.client.adoption_schemas",
     "comity.steps.storage.disk.asset_folder",
