@@ -617,6 +617,17 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
         | set(list_partner_assets_in_policy(core))
     )
     names |= {intent.run.run for intent in newest}
+    # A dbt model's asset name starts with its custom schema.
+    suffix = "/" + parse_asset_partition(name)[0].partition(".")[0]
+    if prefixed := sorted(
+        asset.removeprefix(own_prefix)
+        for asset in assets
+        if asset.endswith(suffix) and asset.count("/") > suffix.count("/")
+    ):
+        hint = f"Use the asset's full name: {', '.join(prefixed[:SUGGESTIONS_MAX])}"
+        return RequestRefusedError(
+            "not_found", f"This node has no run, asset, or ID named {name!r:.120}.", 404, hint
+        )
     suggestions = difflib.get_close_matches(parse_asset_partition(name)[0], sorted(names), n=SUGGESTIONS_MAX)
     hint = (
         f"Similar names: {', '.join(suggestions)}"

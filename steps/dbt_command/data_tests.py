@@ -62,6 +62,10 @@ class DataTestReporter:
                 realm=self._step.response.apart,
             )
             send_check_result(self._step.client, request, log_to_dbt)
+            if not (request.passed or only_warns or request.realm):
+                log_to_dbt(
+                    f"Test {test.name} blocks this version of {name}, until it passes or you rebuild the model."
+                )
         elif recorded is not None or self._step.client.is_worker:
             self._warn_unless_passed(
                 test, status, f"Comity can't confirm that it read the latest version of {name}"

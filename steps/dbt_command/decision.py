@@ -158,7 +158,8 @@ def explain_omitted_models(response: StepResponse) -> dict[str, StepError]:
             )
         elif response.outcome not in ("defer", "held"):
             causes = output.causes or response.causes
-            errors[name] = StepRefused(
-                f"{name} was refused: {format_reasons(causes)}.", causes, is_local=False
-            )
+            text = f"{name} was refused: {format_reasons(causes)}."
+            if any(cause.code == "observation_failed" for cause in causes):
+                text += " Rebuild that input, or have its test pass with `comity dbt test`. Then try again."
+            errors[name] = StepRefused(text, causes, is_local=False)
     return errors

@@ -21,6 +21,7 @@ from comity.steps.dbt.live_tables import LiveTables, ModelAsset
 from comity.steps.dbt_command.parsing import parse_project
 from comity.steps.dbt_command.project import build_annotations
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
+from comity.steps.storage.interfaces import FileMissingError
 from comity.steps.stored_data.adoption import adopt_project
 from comity.steps.stored_data.inspection import inspect_project
 from comity.steps.stored_data.partitions import StoredPartition
@@ -87,8 +88,13 @@ class _StoredDbtProject(StoredProject):
 
     def open_partition(self, selected: SelectedPartition, *, is_inspection: bool) -> StoredPartition:
         if selected.asset.is_external:
-            return StoredPartition()
-        return self.dbt.open_partition(selected.asset.name, "", selected.record, is_inspection=is_inspection)
+            return StoredPartition(unreadable_reason="Comity doesn't read the tables of dbt sources.")
+        try:
+            return self.dbt.open_partition(
+                selected.asset.name, "", selected.record, is_inspection=is_inspection
+            )
+        except FileMissingError as exc:
+            raise FileMissingError(f"{exc} To use another target, pass --target.") from exc
 
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         columns = self._project.read_columns(name)

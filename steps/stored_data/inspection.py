@@ -78,7 +78,7 @@ class _Inspection:
             if permitted is not None and selected.is_upload(permitted):
                 self.skipped.setdefault(selected.asset, "it is an export that stores no table")
             elif not selected.problem and _has_nothing_to_compare(selected, permitted):
-                self.skipped.setdefault(selected.asset, _NO_TABLE)
+                self.skipped.setdefault(selected.asset, selected.stored.unreadable_reason or _NO_TABLE)
             else:
                 self.results[selected] = _inspect_partition(selected, prediction)
                 results[selected.name] = selected
@@ -216,7 +216,7 @@ def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus,
     if stored.matches(record):
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
-        return "unreadable", _NO_LOCATION
+        return "unreadable", stored.unreadable_reason or _NO_LOCATION
     difference = _describe_column_changes(*stored.list_column_changes(record))
     if stored.is_comparable(record):
         if stored.content.digest == record.rolled_back_digest:

@@ -42,9 +42,9 @@ _GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated",
 """Assets share one report entry if these fields are equal across all of their reasons."""
 _END_COMMAND_PREFIX: Final = "comity audit-mode end "
 _NEXT_STEPS: Final = (
-    "Data written in audit mode is unrestricted, and has no record. In a Dagster project, run `comity policy review`"
-    " to settle each export's columns and `comity adopt '*'` to record the data that complies. Then materialize the"
-    " assets that it skips."
+    "Data written in audit mode is unrestricted, and has no record. In a Dagster or dbt project, run"
+    " `comity policy review` to settle each export's columns and `comity adopt '*'` to record the data that complies."
+    " Then materialize the assets that it skips."
 )
 _DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
 NODE_WAIT_S: Final = 30.0

@@ -88,7 +88,9 @@ def shop(monkeypatch):
 def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
     deferral, node = build_asset_rule("approved", DEFERRED, APPROVED), shop.node
     shop.start(deferral + build_asset_rule("refused", REFUSED))
-    shop.write(approved=select("customers"), refused=select("customers"), after=select("refused"))
+    shop.write(
+        approved=select("customers"), refused=select("customers"), after=select("refused", schema="marts")
+    )
 
     first = shop.dbt("--json", "build", "--vars", "{day: 2024-01-01}")
     first.expect(1, repeat_buyers="success", approved="error", refused="error", after="skipped")
@@ -104,6 +106,7 @@ def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
     shop.dbt("retry").expect(1, approved="success", refused="error")
     shop.harness.change_policy("home", [node], POLICY, deferral)
     shop.dbt("retry").expect(0, refused="success", after="success")
+    assert node.get_latest_version("marts/after")["rows"] == 3
     node.comity("audit", "--out", report := shop.harness.place / "report")
     run_comity("verify", report, "--roots", node.home / "roots.toml", status=0)
 
