@@ -36,7 +36,7 @@ _EXIT_STATUS_HELP: Final = (
     app,
     "dbt",
     "comity dbt build",
-    "comity dbt --purpose reporting --wait 600 build --select +partner_export --target prod",
+    "comity dbt --purpose reporting --wait 600 build -s +partner_export -t prod",
     statuses=_EXIT_STATUS_HELP,
     forwards_arguments=True,
 )
