@@ -98,5 +98,7 @@ def test_partner_outage_and_dismissal_fail_only_dependent_step(here):
         member.comity("coalition", "sign", draft)
     for member in (study.institute, *others):
         member.comity("coalition", "join", draft)
+    for member in (study.institute, *others):
+        here.wait_until_connected(member, "study")
     assert "no longer a member" in wait_until_unavailable(study)
     assert f"{NORTH} to rejoin the coalition" in run_project(study)
