@@ -34,6 +34,7 @@ def install_shortcuts() -> None:
     _skip_preloaded_modules()
     _cache_package_record_digests()
     _cache_test_source_listings()
+    _skip_checks_of_own_environment()
     # The production cache holds two coalition files, but a test runs many nodes in one process.
     coalition_file._parse_coalition_file_cached = functools.lru_cache(32)(
         coalition_file._parse_coalition_file_cached.__wrapped__
@@ -78,6 +79,14 @@ def _skip_preloaded_modules() -> None:
     # Ignore the modules that earlier tests have left in the process.
     caller._list_running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
+
+
+def _skip_checks_of_own_environment() -> None:
+    """Don't look for changes in the thousands of installed modules that earlier tests have imported."""
+    is_changed, environment = loaded_files.is_changed_since, sys.prefix + os.sep
+    loaded_files.is_changed_since = lambda path, since: (
+        not path.startswith(environment) and is_changed(path, since)
+    )
 
 
 def _cache_test_source_listings() -> None:
