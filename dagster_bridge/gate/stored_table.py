@@ -31,7 +31,7 @@ from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_output_constraints
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_content import UNREAD, ExistingTable, add_table_shape
-from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, mark_permit_applied
 from comity.steps.tables.formats import (
     UnwritableError,
     build_unwritable_error,
@@ -106,7 +106,7 @@ def measure_stored_partition(
     """
     if not is_spark_batch_frame(value):
         return _read_back_and_check(manager, context, value, under_permit, summary)
-    from comity.steps.project_stores.spark_frames import mark_permit_applied, measure_columns_only
+    from comity.steps.project_stores.spark_frames import measure_columns_only
 
     try:
         content = _read_back_and_check(manager, context, value, under_permit, summary)

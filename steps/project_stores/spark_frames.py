@@ -241,17 +241,6 @@ def measure_spark_frame(frame: Any) -> MeasuredVersion:
         return measure_rows(engine, rows, is_applied=False)
 
 
-def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
-    """Note in a Spark DataFrame's metadata that Comity applied the permit to the DataFrame.
-
-    `measurement` holds the DataFrame's digest and metadata. If its media type is that of a plain Spark table, the
-    result is a copy whose media type says that the permit was applied. Otherwise, `measurement` is returned unchanged.
-    """
-    if measurement.media_type != build_engine_media_type(SparkEngine.dialect, is_applied=False):
-        return measurement
-    return replace(measurement, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True))
-
-
 def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
     """Describe a Spark DataFrame by its permitted columns only, without a digest.
 

@@ -12,7 +12,6 @@ from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import count_distinct_filter_values, restrict_for_store
 from comity.steps.python_api.assets import Asset
@@ -50,7 +49,9 @@ class SavedTable(SavedOutput):
                 self.value, [permitted], self.under_permit, lambda _: None, had_data=True
             )
             if asset.subject:
-                self.value, self.subjects = spark_frames.collect_frame_subjects(
+                from comity.steps.project_stores.spark_frames import collect_frame_subjects
+
+                self.value, self.subjects = collect_frame_subjects(
                     self.value, asset.subject, {asset.partition: {}}
                 )
             return

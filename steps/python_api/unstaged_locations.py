@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 from abc import abstractmethod
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,9 +14,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.lakes.writing import LakeOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.spark_frames import mark_permit_applied
 from comity.steps.project_stores.stored_content import (
     PICKLE_MEDIA_TYPE,
     ProjectStoreInput,
@@ -35,7 +33,12 @@ from comity.steps.python_api.location_base import AssetLocation, require_table
 from comity.steps.python_api.saved_tables import SavedTable
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.interfaces import FileMissingError, MeasuredVersion, StoredVersion
+from comity.steps.storage.interfaces import (
+    FileMissingError,
+    MeasuredVersion,
+    StoredVersion,
+    mark_permit_applied,
+)
 from comity.steps.tables.arrow import convert_to_arrow
 from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind, is_lazy, snapshot_table
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
@@ -169,7 +172,11 @@ class LoadSaveLocation(UnstagedLocation):
         table, is_frame = self._table, is_spark_batch_frame(self._table)
         if self._lake is not None and not is_frame:
             table = self._lake.conform_to_table(table, summary.restricted)
-        with spark_frames.redact_spark_errors() if is_frame and summary.restricted else nullcontext():
+        with ExitStack() as stack:
+            if is_frame and summary.restricted:
+                from comity.steps.project_stores.spark_frames import redact_spark_errors
+
+                stack.enter_context(redact_spark_errors())
             if self.asset.save is not None:
                 self.asset.save(table)
 
@@ -178,6 +185,8 @@ class LoadSaveLocation(UnstagedLocation):
     ) -> MeasuredVersion:
         loaded = self._load()
         if is_spark_batch_frame(self._table):
+            from comity.steps.project_stores import spark_frames
+
             if summary.is_counted:
                 spark_frames.release_checkpoint(self._table, loaded)
             content, _ = measure_loaded_value(loaded)

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
 from comity.node.client.step_schemas import DatasetLocation
+from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import split_asset_name
@@ -154,6 +155,17 @@ UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_b
 """The placeholder measurement for a version whose content can't be hashed."""
 LAKE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.lake-table.v1"
 """The media type for the files of a Delta or Iceberg table."""
+
+
+def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
+    """Note in a Spark DataFrame's metadata that Comity applied the permit to the DataFrame.
+
+    `measurement` holds the DataFrame's digest and metadata. If its media type is that of a plain Spark table, the
+    result is a copy whose media type says that the permit was applied. Otherwise, `measurement` is returned unchanged.
+    """
+    if measurement.media_type != build_engine_media_type("spark", is_applied=False):
+        return measurement
+    return replace(measurement, media_type=build_engine_media_type("spark", is_applied=True))
 
 
 def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> MeasuredVersion:
