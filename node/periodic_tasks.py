@@ -32,6 +32,7 @@ from comity.node.intents.execution.out_of_date_versions import (
     find_missing_out_of_date_versions,
     get_last_withdrawal_time,
 )
+from comity.node.intents.execution.relation_builds import refresh_relations_file
 from comity.node.intents.runs.audit_mode_counting import record_audit_mode_heartbeat
 from comity.node.intents.runs.held_run_updates import withdraw_outdated_intents
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
@@ -40,7 +41,7 @@ from comity.node.maintenance.proposal_files import build_proposal_files, sync_pr
 from comity.node.startup import NodeDirectoryContents, update_covered_assets_file
 from comity.node.store.rows import DAY_S
 from comity.node.telemetry.instrumented_transport import RunnableTransport
-from comity.node.views.node_state import collect_governed_patterns
+from comity.node.views.node_state import build_governed_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import get_member_id
 
@@ -119,7 +120,8 @@ class PeriodicTasks:
             # The transport keeps its previous peers.
             log.warning("peers_unusable", detail=str(exc))
         await self.service.call(update_covered_assets_file, self.core)
-        await self.service.call(lambda: sync_audit_mode(self.core, collect_governed_patterns(self.core)))
+        await self.service.call(refresh_relations_file, self.core, self.directory.home)
+        await self.service.call(lambda: sync_audit_mode(self.core, build_governed_file(self.core)))
         await self.service.call(record_audit_mode_heartbeat, self.core)
         await self._write_coalition_files()
 

@@ -19,13 +19,16 @@ from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
 from comity.dagster_bridge.introspection.export_detection import get_dbt_manifest
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.step_facts import get_step_outputs_and_ancestors
-from comity.node.client import InvalidTokenError, NodeClient, NodeError, NodeUnreachableError
-from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
-from comity.node.client.stored_data_client import fetch_relations
-from comity.protocol.errors import ConfigError
+from comity.node.client import NodeClient
+from comity.node.client.relation_schemas import RelationsRequest
+from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.plan import DbtGuard
 from comity.steps.evidence.dbt_sources import read_project_name
-from comity.steps.node_access.governed_assets import GovernedAssets
+from comity.steps.node_access.governed_assets import (
+    fetch_governed_assets,
+    read_governed_assets,
+)
+from comity.steps.node_access.node_location import NodeLocation
 
 BUILD_COMMANDS: Final = frozenset({"build", "run", "seed", "snapshot", "retry", "clone"})
 
@@ -34,7 +37,7 @@ def build_dbt_guard(
     context: StepExecutionContext,
     command: Sequence[str],
     definitions: dg.Definitions | None,
-    governed: GovernedAssets,
+    home: NodeLocation | None,
     get_client: Callable[[], NodeClient],
     preview: str,
 ) -> DbtGuard | None:
@@ -46,17 +49,9 @@ def build_dbt_guard(
     names = defaultdict[str, list[str]](list)
     for asset in assets:
         names[asset.id].append(asset.name)
-    try:
-        relations = fetch_relations(
-            get_client(), RelationsRequest(sorted({*outputs, *(each.name for each in assets)}), realm=preview)
-        )
-    except (NodeError, ConfigError) as exc:
-        if isinstance(exc, NodeUnreachableError | InvalidTokenError) and get_client().is_worker:
-            raise
-        context.log.warning(
-            "Comity: Cannot check whether renamed dbt models would lose their protections: %s", exc
-        )
-        relations = RelationsResponse()
+    governed = read_governed_assets(home) or fetch_governed_assets(get_client())
+    candidates = sorted({*outputs, *(each.name for each in assets)})
+    relations = look_up_relations(get_client, home, RelationsRequest(candidates, realm=preview))
     protected_projects = {
         write.build.model.split(".")[1] for write in relations.writes if "." in write.build.model
     } | {

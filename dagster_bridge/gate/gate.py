@@ -74,7 +74,6 @@ from comity.node.client import (
     CodedReason,
     NodeClient,
     NodeError,
-    NodeUnreachableError,
     RefusalRequest,
     StepRequest,
     StepResponse,
@@ -85,20 +84,18 @@ from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
-from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepRefused, build_node_access_error
+from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
     WAIT_SLICE_S,
     build_not_permitted_error,
-    build_submission_error,
     report_refusal,
     request_decision,
+    require_unenforced_step,
     validate_wait_max,
 )
 from comity.steps.node_access.governed_assets import (
-    fetch_governed_assets,
-    is_in_audit_mode,
     may_be_governed,
     read_governed_assets,
 )
@@ -304,12 +301,11 @@ class Gate:
 
         if BUILD_COMMANDS.isdisjoint(command[1:]):
             return command
-        governed = read_governed_assets(self.options.home) or fetch_governed_assets(self.get_client())
         guard = build_dbt_guard(
             context,
             command,
             self.options.definitions,
-            governed,
+            self.options.home,
             self.get_waiting_client,
             self.resolve_options(context).preview,
         )
@@ -348,9 +344,8 @@ class Gate:
         causes = get_failure_causes(error) if isinstance(error, GovernanceFailure) else []
         codes = [cause.code for cause in causes]
         run, key = context.run_id, context.step.key
-        problems = step.dbt.get_refusals() if step is not None and step.dbt is not None else {}
         if step is not None:
-            step.report_failure(codes, {model: [problem.code] for model, problem in problems.items()})
+            step.report_failure(codes, step.dbt.list_stop_codes(codes) if step.dbt is not None else None)
             step.exports.report_blocking_personal_columns(causes)
             if "export_unlisted" in codes or "export_unplaced" in codes:
                 step.exports.warn_about_unreached_exports(step.response.outputs)
@@ -532,14 +527,6 @@ class Gate:
     def _request_decision(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
         """Request the node's decision on a step and wait for it, or return `None` if the step runs ungoverned.
 
-        If no decision can be obtained, the step may still run:
-
-        - If the node is unreachable or a setting is invalid, Comity consults the list of governed assets that the node
-          saved locally. The step runs if all of its outputs are in audit mode, or if no policy is enforced for any
-          output or upstream asset. A worker has no local list, so it always fails if it can't reach its node.
-        - If the node responds with an error, the step runs if all of its outputs are in audit mode. This doesn't apply
-          if the node denied the request.
-
         Raises:
             `StepError`: if the step is refused, is still deferred, or can't get a required decision.
         """
@@ -564,20 +551,9 @@ class Gate:
                 load_asset_sources(options.sources, facts.output_assets),
             )
             response = request_decision(client, request, self.options.wait_max_s, log_wait, code.root)
-        except (NodeUnreachableError, ConfigError) as exc:
-            # A worker has no local list of governed assets. It has already waited for the node, so it doesn't request
-            # the list.
-            waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
-            if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.ancestors):
-                return None
-            error_prefix = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
-            raise build_node_access_error(error_prefix, exc) from exc
-        except NodeError as exc:
-            if not isinstance(exc, DENIAL_ERRORS) and is_in_audit_mode(
-                self.options.home, facts.output_assets
-            ):
-                return None
-            raise build_submission_error(step_key, exc) from exc
+        except (NodeError, ConfigError) as exc:
+            require_unenforced_step(step_key, exc, self.options.home, facts.output_assets, facts.ancestors)
+            return None
         self._check_shares(context, client, options, response)
         if response.in_audit_mode:
             self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)

@@ -372,7 +372,7 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
             if output.view_sources is not None:
                 remember_view(at.core, bytes.fromhex(recorded.actuation), output.view_sources)
             if output.build is not None:
-                remember_build(at.core, bytes.fromhex(recorded.actuation), output.build)
+                remember_build(at.core, home, bytes.fromhex(recorded.actuation), output.build)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )

@@ -14,7 +14,7 @@ from comity.node.audit.rows import STOP_STATUSES, ReportRow, Strings, format_tru
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.execution import PartitionGroup, Start
-from comity.protocol.bodies.stops import Stop
+from comity.protocol.bodies.stops import MODEL_SKIPPED, Stop
 from comity.protocol.decision_inputs.extracts import get_extract_source
 
 LISTED_PARTITIONS_MAX: Final = 12
@@ -72,11 +72,15 @@ def _choose_status(row: ReportRow, use: PermitUse, wording: Wording) -> tuple[st
 
 
 def _describe_stops(use: PermitUse, wording: Wording) -> Iterator[str]:
-    for status in STOP_STATUSES:
-        if stops := [stop for stop in use.stops.values() if stop.status == status]:
+    for event in (*STOP_STATUSES, "skipped"):
+        if stops := [stop for stop in use.stops.values() if _get_stop_event(stop) == event]:
             codes = tuple(sorted({cause for stop in stops for cause in stop.causes}))
             causes = wording("stop.causes", codes=format_truncated_list(codes, wording)) if codes else ""
-            yield wording("stop.attempt", event=wording(f"stop_event.{status}"), causes=causes)
+            yield wording("stop.attempt", event=wording(f"stop_event.{event}"), causes=causes)
+
+
+def _get_stop_event(stop: Stop) -> str:
+    return "skipped" if stop.status == "discarded" and MODEL_SKIPPED in stop.causes else stop.status
 
 
 def describe_unwritten_partitions(

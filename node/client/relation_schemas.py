@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
 
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relation, RelationBuild
+
+RELATIONS_FILE: Final = "protected-relations.jsonl"
+"""The file in the node directory that has one `RelationWrite` per line. The last line about a relation applies."""
 
 
 @dataclass(frozen=True, slots=True)

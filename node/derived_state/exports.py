@@ -6,7 +6,7 @@ columns to withhold or scan for PII.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from comity.attestation.evaluation.claims import (
@@ -32,6 +32,7 @@ from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_column_key, filter_listed_columns
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
+from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -66,6 +67,21 @@ def is_extract_or_pooling_asset(asset: str) -> bool:
 
 def has_closed_policy(core: CoalitionCore) -> bool:
     return any(bundle.policy.closed for bundle in core.policies)
+
+
+def iter_exact_entries(core: CoalitionCore) -> Iterator[str]:
+    """Yield the name of each of this member's assets for which `has_exact_entry` is true, in one pass."""
+    for bundle in core.policies:
+        wildcards: list[str] = []
+        for entry in bundle.policy.assets:
+            name = AssetName.from_id(entry.pattern).path
+            asset = f"{core.identity.member}/{name}"
+            if has_wildcard(entry.pattern):
+                wildcards.append(entry.pattern)
+            elif matches_pattern(entry.pattern, asset) and not any(
+                matches_pattern(each, asset) for each in wildcards
+            ):
+                yield name
 
 
 def has_exact_entry(core: CoalitionCore, asset: str) -> bool:

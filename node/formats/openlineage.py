@@ -37,6 +37,7 @@ from comity.protocol.bodies.execution import (
     Start,
     Verification,
 )
+from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
@@ -129,7 +130,7 @@ class RunEventBuilder:
         for partition, run in self._build_runs_by_partition(start).items():
             if (start, partition) in self._results[permit]:
                 continue
-            if SUPERSEDED in codes:
+            if SUPERSEDED in codes or MODEL_SKIPPED in codes:
                 yield self._build_event("ABORT", at, run)
             else:
                 yield self._build_event("FAIL", at, run, error=", ".join(codes) or "the step failed")

@@ -95,6 +95,8 @@ class NodeDirectory:
     """
     governed = SubPath("governed.json")
     """The patterns of the assets that signed policies govern, for programs that run while the node is down."""
+    protected_relations = SubPath("protected-relations.jsonl")
+    """The dbt tables that were last built with protections, for dbt commands that run while the node is down."""
     audit_mode_file = SubPath(AUDIT_MODE_FILE)
     """The patterns of the assets that are in audit mode."""
     expiry_dismissals = SubPath("let-end.json")

@@ -128,6 +128,17 @@ def write_file(
         sync_folder(path.parent)
 
 
+def append_to_file(path: Path, data: bytes) -> None:
+    """Durably add to the end of a private file, creating it if necessary. Raises `ConfigError` if that fails."""
+    if not path.exists():
+        write_file(path, data)
+        return
+    with translate_os_errors(path, "written"), path.open("ab") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+
+
 def require_no_device(path: Path) -> None:
     """Raise `ConfigError` if `path` is a device, a pipe, or a socket.
 

@@ -23,9 +23,11 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX
 from comity.node.store.state_rows import DatasetRow, LineageOutboxRow, StepFailureRow
 from comity.protocol.bodies.execution import MaterializationRecord, Permit, Start
+from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.verified import filter_by_body_type
 
@@ -139,6 +141,9 @@ def record_step_failure(core: CoalitionCore, request: FailureRequest) -> Failure
     The event refers to the run's latest attempt at each of the step's outputs.
     """
     codes = [code[:CODE_CHARS_MAX] for code in request.codes[:CODES_MAX]]
+    skipped = {
+        resolve_asset_id(core, name) for name, own in request.codes_by_asset.items() if MODEL_SKIPPED in own
+    }
     count = 0
     for coalition, intent in list_linked_intents(core, parse_hex_id(request.intent, "intent")):
         permits = [
@@ -155,8 +160,10 @@ def record_step_failure(core: CoalitionCore, request: FailureRequest) -> Failure
         ]
         run_starts.sort(key=lambda start: (start.header.at, start.body.attempt))
         newest = {(start.body.asset, start.body.partition): start.id for start in run_starts}
-        if newest:
-            _add_failure(coalition, list(newest.values()), codes)
+        if failed := [start for (asset, _), start in newest.items() if asset not in skipped]:
+            _add_failure(coalition, failed, codes)
+        if aborted := [start for (asset, _), start in newest.items() if asset in skipped]:
+            _add_failure(coalition, aborted, [MODEL_SKIPPED])
         count += len(newest)
     return FailureResponse(count)
 

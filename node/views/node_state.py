@@ -19,6 +19,7 @@ from comity.node.coalition.fault_tolerance import describe_fault_tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
+from comity.node.derived_state.exports import iter_exact_entries
 from comity.node.derived_state.revocations import (
     compute_credential_state,
     compute_replacement_times,
@@ -286,6 +287,16 @@ def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
     for unavailable in core.coalitions.unavailable:
         patterns |= unavailable.patterns if unavailable.assets is not None else {EVERY_ASSET}
     return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
+
+
+def build_governed_file(core: CoalitionCore) -> dict[str, Any] | None:
+    """Return the content of `governed.json` apart from audit mode, or `None` until all policies have arrived."""
+    if (fields := collect_governed_patterns(core)) is None:
+        return None
+    exact = sorted(
+        {name for each in core.coalitions.list_active_cores() for name in iter_exact_entries(each)}
+    )
+    return fields | {"exact": exact} if exact else fields
 
 
 def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsResponse:

@@ -19,10 +19,12 @@ from comity.protocol.limits import NAME_BYTES_MAX, PARTITION_GROUPS_MAX
 from comity.protocol.serialization.identifiers import Code, matches_type
 
 STOP_CLAIM: Final = "step_stopped"
+MODEL_SKIPPED: Final = "model_skipped"
+"""The only cause code of a permitted model that dbt didn't try to build."""
 
 StopStatus: TypeAlias = Literal["blocked", "failed", "discarded"]
 """`blocked` if Comity stopped the step, `failed` if its own code or a store failed, and `discarded` if a second
-decision replaced the permit."""
+decision replaced the permit or dbt skipped the model."""
 
 _RANGE: Final = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
 

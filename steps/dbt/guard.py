@@ -28,9 +28,7 @@ def explain_guarded_selection(guard: DbtGuard, manifest: Any, selected: Mapping[
         is_asset = model in guard.assets or write is not None
         if not own and (guard.governed if is_asset else specific).is_any_enforced(names):
             enforced.append(names[0])
-        elif cause := rules.find_preview_problem(relation) or rules.find_lost_protection(
-            (own or names)[0], model, relation, None
-        ):
+        elif cause := rules.find_unpermitted_problem((own or names)[0], model, relation):
             problems.append(cause.message)
     if enforced:
         return (

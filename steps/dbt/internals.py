@@ -31,6 +31,7 @@ REQUIRED_DBT_APIS: Final = {
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
     "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
     "dbt.artifacts.resources": ("SnapshotConfig.snapshot_table_column_names",),
+    "dbt.task.base": ("BaseRunner.on_skip(self)", "BaseRunner.safe_run(self, ...)"),
     "dbt.task.run": (
         "ModelRunner._execute_model(self, model, context, ...)",
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
@@ -110,6 +111,10 @@ class ModelEnforcer(Protocol):
 
         If nothing was built because the model was refused, raise an error that explains why.
         """
+        ...
+
+    def on_turn(self, unique_id: str, *, is_skipped: bool) -> None:
+        """Note that dbt has reached a model, and is about to either skip or build it."""
         ...
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
@@ -314,11 +319,20 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
     )
     patch_method(import_module("dbt.task.test").TestRunner, "execute", functools.partial(_run_test, enforcer))
+    patch_method(run.ModelRunner, "on_skip", functools.partial(_note_turn, enforcer, is_skipped=True))
+    patch_method(run.ModelRunner, "safe_run", functools.partial(_note_turn, enforcer, is_skipped=False))
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
         patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
+
+
+def _note_turn(
+    enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any], *, is_skipped: bool
+) -> Any:
+    enforcer.on_turn(arguments["self"].node.unique_id, is_skipped=is_skipped)
+    return original()
 
 
 def _prepare_build(enforcer: ModelEnforcer, model: DbtModel, arguments: Mapping[str, Any]) -> None:

@@ -125,6 +125,10 @@ class RelationRules:
         )
         return CodedReason("preview_not_apart", message=message)
 
+    def find_unpermitted_problem(self, asset: str, model: str, relation: Relation) -> CodedReason | None:
+        """Explain why a model that needs no permit still must not be built into a relation."""
+        return self.find_preview_problem(relation) or self.find_lost_protection(asset, model, relation, None)
+
     def find_write(self, relation: Relation) -> RelationWrite | None:
         """Return the latest build into exactly this relation, if it is protected or has a stored definition."""
         writes = self._by_name.get(relation.name.casefold(), ())

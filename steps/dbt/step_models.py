@@ -198,6 +198,12 @@ class DbtModels:
                     " policy applies to them. Turn off store_failures, or restrict access to their schema."
                 )
 
+    def list_stop_codes(self, step_codes: Sequence[str]) -> dict[str, list[str]]:
+        """Return the codes of refused and skipped models. If Comity stopped the step, `step_codes` explain skips."""
+        skipped = set[str]() if step_codes else self._results.list_skipped()
+        causes = {name: CodedReason("model_skipped") for name, model in self.ids.items() if model in skipped}
+        return {name: [cause.code] for name, cause in (causes | self.get_refusals()).items()}
+
     def get_refusals(self) -> dict[str, CodedReason]:
         """Return the cause for each dbt model that was refused because of its permit, keyed by asset name."""
         results = self._results.read_latest()

@@ -7,7 +7,7 @@ from dataclasses import replace
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
-from comity.node.client.stored_data_schemas import PartitionName
+from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.steps.dbt.file_writes import warn_about_dbt_writes
 from comity.steps.dbt.governed_models import PermitEnforcer
@@ -88,32 +88,45 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
     project, facts = task.project, step.input_facts
     inputs = [spec.asset for spec in step.request.inputs if step.should_verify_input(spec.asset)]
     retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
-    names = [PartitionName(name) for name in (*inputs, *retained) if name in project.models]
-    lost: list[str] = []
-    for recorded in fetch_step_relations(step, RelationsRequest(inputs=names, with_gaps=True)).inputs:
+    evidence = {name: project.collect_write_evidence(name) for name in inputs}
+    sources = {name: {name}.union(*each.view_sources.values()) for name, each in evidence.items()}
+    tables = (name for name in set[str]().union(*sources.values()) if not project.is_view(name))
+    names = {*inputs, *retained, *(name for name in tables if name not in models.ids)} & project.models.keys()
+    request = RelationsRequest(inputs=list(map(PartitionName, sorted(names))), with_gaps=True)
+    with_lost_rows, with_lost_writes = list[str](), set[str]()
+    for recorded in fetch_step_relations(step, request).inputs:
         if not recorded.gaps or recorded.is_elsewhere(task.get_relation(project.ids[recorded.asset])):
             continue
-        if recorded.asset not in models.ids:
-            _verify_input(task, step, recorded)
-        elif not facts.is_waived and _has_lost_rows(task, recorded):
-            lost.append(recorded.asset)
-    models.require_full_refresh(lost)
+        if recorded.asset in models.ids:
+            if not facts.is_waived and _has_lost_rows(task, recorded):
+                with_lost_rows.append(recorded.asset)
+        elif _has_table_changed(task, step, recorded, is_input=recorded.asset in evidence):
+            if "restore" in recorded.gaps:
+                with_lost_writes.add(recorded.asset)
+            elif BLOCKING_GAPS.isdisjoint(recorded.gaps) and not facts.is_waived:
+                text = f"{recorded.asset} has changed since its latest record, after an unfinished build. Rebuild it."
+                raise build_refusal(CodedReason("content_changed", message=text))
+    models.require_full_refresh(with_lost_rows)
     facts.unhashed = set(inputs).difference(asset for asset, _ in step.reads)
-    facts.writes = {name: project.collect_write_evidence(name) for name in inputs} | facts.writes
+    for name, each in evidence.items():
+        facts.writes[name] = replace(
+            each, lost_writes=list(map(PartitionName, sorted(sources[name] & with_lost_writes)))
+        )
 
 
-def _verify_input(task: DbtTask, step: StepLifecycle, recorded: InputRelation) -> None:
-    """Count a matching hash as a verified read, and a table that has changed across a restore as a lost write."""
+def _has_table_changed(
+    task: DbtTask, step: StepLifecycle, recorded: InputRelation, *, is_input: bool
+) -> bool:
+    """Compare a model's hash with its record, and count a matching input as a verified read."""
     content = task.hash_table(task.project.ids[recorded.asset]) if recorded.digest else None
     if content is None:
-        return
-    if content.digest == recorded.digest:
+        return False
+    if content.digest != recorded.digest:
+        # A view's rows change with its sources.
+        return not task.project.is_view(recorded.asset)
+    if is_input:
         step.read_input(ProjectStoreInput(recorded.asset, lambda _: (content, UNREAD)), "")
-    elif "restore" in recorded.gaps:
-        evidence = task.project.collect_write_evidence(recorded.asset)
-        step.input_facts.writes[recorded.asset] = replace(
-            evidence, lost_writes=[PartitionName(recorded.asset)]
-        )
+    return False
 
 
 def _has_lost_rows(task: DbtTask, recorded: InputRelation) -> bool:

@@ -34,7 +34,6 @@ _ADDITIONAL_APIS: Final = {
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
     "dbt.task.base": (
         "BaseRunner.run_with_hooks(self, ...)",
-        "BaseRunner.safe_run(self, ...)",
         "BaseRunner.error_result(self, node, message, start_time, timing_info)",
     ),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),

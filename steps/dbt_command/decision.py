@@ -10,10 +10,8 @@ from typing import Final
 from comity.node.client import (
     InputSpec,
     NodeError,
-    NodeUnreachableError,
     StepRequest,
     StepResponse,
-    WorkerAccess,
 )
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
@@ -23,24 +21,21 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.lifecycle.errors import (
-    DENIAL_ERRORS,
     StepDeferred,
     StepError,
     StepRefused,
-    build_node_access_error,
 )
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
     WAIT_SLICE_S,
     build_not_permitted_error,
-    build_submission_error,
     format_reasons,
     request_decision,
+    require_unenforced_step,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.attesting_client import with_device_kind
-from comity.steps.node_access.governed_assets import is_in_audit_mode, may_be_governed
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import NodeLocation, create_node_client
 from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
@@ -88,17 +83,10 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
         client = RetryingClient(create_node_client(options.node), outage_wait_s, notify=log_to_dbt)
         started_at = client.clock()
         response = request_decision(client, request, options.wait_s, log_wait, code.root)
-    except (NodeUnreachableError, ConfigError) as exc:
-        # A worker has no local list of governed assets.
+    except (NodeError, ConfigError) as exc:
         upstream = project.list_ancestors([*task.relations, *task.tests.values()])
-        if isinstance(options.node, WorkerAccess) or may_be_governed(options.node, outputs, upstream):
-            raise build_node_access_error("Cannot get a decision on the selected models", exc) from exc
-        log_to_dbt(f"No policy is enforced for the selected models, so dbt runs without a decision: {exc}")
-        return None
-    except NodeError as exc:
-        if isinstance(exc, DENIAL_ERRORS) or not is_in_audit_mode(options.node, outputs):
-            raise build_submission_error(project.name, exc) from exc
-        log_to_dbt(f"The selected models are in audit mode, so dbt runs without a decision: {exc}")
+        require_unenforced_step(project.name, exc, options.node, outputs, upstream)
+        log_to_dbt(f"No policy is enforced for the selected models, so they need no decision: {exc}")
         return None
     if response.outcome not in RUNNABLE_OUTCOMES:
         raise build_not_permitted_error(project.name, response, client.clock() - started_at, _RETRY_HINT)

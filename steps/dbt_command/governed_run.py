@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from comity.node.client import CodedReason, NodeError, RefusalRequest, StepResponse
+from comity.node.client import NodeClient, NodeError, RefusalRequest, StepResponse
 from comity.node.client.relation_schemas import RelationsRequest
-from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.version_responses import DbtModelReport
+from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.internals import install_build_observer
+from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
@@ -29,6 +31,7 @@ from comity.steps.lifecycle.errors import NodeUnavailable, StepError, build_node
 from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.node_location import create_node_client
 from comity.steps.node_access.retrying_client import RetryingClient
 
 
@@ -65,11 +68,8 @@ class GovernedRun:
                 stack.callback(self._report_stops, step)
                 stack.enter_context(step.client.summarize_warnings())
                 self._start(step)
-            elif self._names and (preview := find_preview(self._options.credential)):
-                text = (
-                    f"Without a decision, Comity can't check that {preview} overwrites no production table."
-                )
-                raise build_refusal(CodedReason("preview_not_apart", {"realm": preview}, message=text))
+            elif self._names:
+                self._check_unpermitted_models(partial(create_node_client, self._options.node))
         except StepError as error:
             self.error = error
             if self._step is None and self._names and not isinstance(error, NodeUnavailable):
@@ -99,19 +99,21 @@ class GovernedRun:
 
     def _start_without_permits(self, step: StepLifecycle) -> None:
         """Let dbt build ungoverned models and those in audit mode, unless that would replace a protected table."""
-        request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))
-        try:
-            rules = RelationRules(fetch_relations(step.client, request), self._task.project.models)
-        except NodeError as exc:
-            raise build_node_access_error("Cannot look up the tables of the selected models", exc) from exc
-        for model, relation in self._task.relations.items():
-            if cause := rules.find_preview_problem(relation) or rules.find_lost_protection(
-                self._names[model], model, relation, None
-            ):
-                raise build_refusal(cause)
+        self._check_unpermitted_models(lambda: step.client)
         exports = (build_audit_mode_export(step.response, name) for name in self._models.ids)
         self._models.set_audit_plan(filter(None, exports))
         install_build_observer(partial(record_audit_mode_columns, self._models.plan))
+
+    def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
+        request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))
+        try:
+            known = look_up_relations(get_client, self._options.node, request)
+        except (NodeError, ConfigError) as exc:
+            raise build_node_access_error("Cannot look up the tables of the selected models", exc) from exc
+        rules = RelationRules(known, self._task.project.models)
+        for model, relation in self._task.relations.items():
+            if cause := rules.find_unpermitted_problem(self._names[model], model, relation):
+                raise build_refusal(cause)
 
     def find_stop(self, node: Any) -> StepError | None:
         """Return the reason why dbt must not run one of its nodes, or `None` if it may."""
@@ -160,9 +162,12 @@ class GovernedRun:
         """Tell the node why permitted models weren't recorded, for `comity why` and audit reports."""
         local = {name: error for name, error in self._stops.items() if error.is_local}
         if len(step.recorded_outputs) < len(self._models.plan.models):
-            by_asset = {name: [cause.code] for name, cause in self._models.get_refusals().items()}
-            by_asset |= {name: error.codes for name, error in local.items()}
-            step.report_failure(self.error.codes if self.error else (), by_asset)
+            codes = self.error.codes if self.error else []
+            by_asset = {
+                name: list[str]() for name, status in self._statuses.items() if name and status != "success"
+            }
+            by_asset |= self._models.list_stop_codes(codes)
+            step.report_failure(codes, by_asset | {name: error.codes for name, error in local.items()})
         client = RetryingClient(step.client, 0.0)
         self._models.report_refusals(step, client, step.name)
         for name, error in local.items():

@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from comity.node.client import CodedReason, NodeClient, NodeError, RefusalRequest, StepRequest, StepResponse
+from comity.node.client import (
+    CodedReason,
+    NodeClient,
+    NodeError,
+    NodeUnreachableError,
+    RefusalRequest,
+    StepRequest,
+    StepResponse,
+    WorkerAccess,
+)
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import (
+    DENIAL_ERRORS,
     InputMissing,
     StepDeferred,
     StepError,
     StepRefused,
+    build_node_access_error,
     translate_node_error,
 )
-from comity.steps.node_access.node_location import read_project_policies
+from comity.steps.node_access.governed_assets import is_in_audit_mode, may_be_governed
+from comity.steps.node_access.node_location import NodeLocation, read_project_policies
 from comity.steps.node_access.retrying_client import RetryingClient
 
 PERMITTED_OUTCOMES: Final = ("execute", "restrict")
@@ -154,6 +166,30 @@ def describe_pending_needs(response: StepResponse) -> str:
 def format_reasons(reasons: Sequence[CodedReason]) -> str:
     """Join the messages of several causes or unmet requirements into one semicolon-separated string."""
     return "; ".join(reason.describe().removesuffix(".") for reason in reasons) or "no reason given"
+
+
+def require_unenforced_step(
+    step: str,
+    error: NodeError | ConfigError,
+    home: NodeLocation | None,
+    outputs: Iterable[str],
+    upstream_assets: Iterable[str],
+) -> None:
+    """Raise `StepError`, unless a step may run although its request for a decision has failed with `error`.
+
+    - If the node is unreachable or a setting is invalid, the step runs if the node's list of governed assets shows that
+      no policy is enforced for it. A worker has no local list, so it always fails if it can't reach its node.
+    - If the node responds with an error other than a denial, the step runs if all of its outputs are in audit mode.
+    """
+    if isinstance(error, NodeUnreachableError | ConfigError):
+        has_waited = isinstance(error, NodeUnreachableError) and isinstance(home, WorkerAccess)
+        with contextlib.suppress(NodeError):
+            if not has_waited and not may_be_governed(home, outputs, upstream_assets):
+                return
+        what = f"Step {step} may be covered by a policy, but Comity could not get a decision"
+        raise build_node_access_error(what, error) from error
+    if isinstance(error, DENIAL_ERRORS) or not is_in_audit_mode(home, outputs):
+        raise build_submission_error(step, error) from error
 
 
 def build_submission_error(step: str, error: NodeError) -> StepError:

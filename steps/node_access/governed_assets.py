@@ -31,7 +31,7 @@ from comity.steps.node_access.retrying_client import with_worker_retries
 
 GOVERNED_FILE: Final = "governed.json"
 """The list's file in the node directory. The node writes it at startup and whenever the policy changes."""
-BYTES_MAX: Final = 2_097_152
+BYTES_MAX: Final = 3_145_728
 """The size limit of the list, which allows about ten thousand policy patterns and as many audit mode patterns."""
 _EXISTING_LOG_MARKERS: Final = ("store.sqlite3", "restored.json")
 """Files that show that a node already has a log. A restored node directory has no asset list until its node starts."""
@@ -47,6 +47,7 @@ class GovernedAssets:
             name.
         signed: the node-signed name patterns of the assets that are in audit mode. `None` if an older version of Comity
             wrote the list.
+        exact: the names of this member's assets whose first matching policy entry has no wildcard.
     """
 
     member: str
@@ -54,6 +55,7 @@ class GovernedAssets:
     namespaces: list[str] = field(default_factory=list[str])
     observed: AuditModePatterns = field(default_factory=AuditModePatterns)
     signed: tuple[str, ...] | None = None
+    exact: frozenset[str] = frozenset()
 
     def is_any_enforced(self, assets: Iterable[str]) -> bool:
         """Check whether a policy is enforced for any of the assets. This member's own assets need no member prefix."""

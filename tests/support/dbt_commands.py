@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 from pathlib import Path
 
+from command_line import run_comity
 from dbt_processes import DbtProcess
 
 
@@ -42,3 +44,14 @@ class DbtCommand:
     def report(self):
         """The output of `--json`, which follows dbt's log."""
         return json.loads(self.output[self.output.rindex("\n{") :])
+
+
+def read_report_statuses(node, folder: Path):
+    """Write and verify an audit report, and return the status and the stop causes in each asset's last row."""
+    node.comity("audit", "--out", folder)
+    run_comity("verify", folder, "--roots", node.home / "roots.toml", status=0)
+    with (folder / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
+        return {
+            row["asset"].partition("/")[2]: (row["status"], row["stop_causes"])
+            for row in csv.DictReader(file)
+        }

@@ -25,7 +25,7 @@ from comity.node.derived_state.stopped_steps import (
 from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import StoppedStepRow
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.bodies.stops import StopStatus
+from comity.protocol.bodies.stops import MODEL_SKIPPED, StopStatus
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import Code, matches_type, sha256
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -45,7 +45,7 @@ _FAULT_CODES: Final = frozenset({
 
 def classify_stop(codes: Collection[str]) -> StopStatus:
     """Determine a stopped step's status from its cause codes. A failure in the step's own code has none."""
-    if SUPERSEDED in codes:
+    if SUPERSEDED in codes or MODEL_SKIPPED in codes:
         return "discarded"
     return "failed" if _FAULT_CODES.issuperset(codes) else "blocked"
 

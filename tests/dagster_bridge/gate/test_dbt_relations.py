@@ -11,6 +11,7 @@ from dagster_dbt import DbtCliResource, dbt_assets
 from dagster_dbt.core import resource
 
 from comity.dagster_bridge import govern
+from dbt_commands import read_report_statuses
 from dbt_locations import DBT, use_forked_dbt, write_project
 from dbt_processes import run_dbt
 from stored_projects import open_project
@@ -226,6 +227,21 @@ def test_versioned_model_keeps_its_protection_until_an_exact_entry_decides(shop,
         shop.set_policy(feed='internal\ndrop = ["name"]')
         assert shop.run("feed"), shop.log
         assert shop.query("from prod_agency.feed order by id") == [(1, "a"), (2, "b")]
+    else:
+        shop.project.node.stop()
+        assert not shop.run("feed")
+        assert 'pattern = "*/feed"' in shop.log
+        assert shop.query("from prod_agency.feed order by id") == MASKED_ROWS
+
+
+def test_report_tells_a_skipped_model_from_the_one_that_failed(shop):
+    shop.set_policy()
+    shop.query("drop table raw")
+    assert not shop.run("people", "agency/feed")
+    assert read_report_statuses(shop.project.node, shop.folder / "report") == {
+        "people": ("failed", ""),
+        "agency/feed": ("discarded", "model_skipped"),
+    }
 
 
 def test_plain_op_builds_only_models_without_an_enforced_policy(shop):

@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import dagster as dg
@@ -13,8 +14,7 @@ from agents import create_agent, create_officer, create_query_member
 from comity.dagster_bridge import govern
 from comity.node.client import ReadRequest
 from comity.node.node_dir.config import read_config, write_config
-from command_line import run_comity
-from dbt_commands import DbtCommand
+from dbt_commands import DbtCommand, read_report_statuses
 from dbt_locations import build_dbt_definitions, use_forked_dbt
 from ports import find_free_ports
 from study_coalitions import (
@@ -73,6 +73,12 @@ class Shop:
         with duckdb.connect(self.folder / f"{file}.duckdb") as database:
             return sorted(database.execute(sql).fetchall())
 
+    def is_readable(self, asset):
+        version = self.node.get_latest_version(asset)
+        return self.node.bridge.verify_input(
+            ReadRequest("", asset, version["digest"], version["size"])
+        ).admitted
+
     def inspect(self, status=0):
         report = self.node.comity("inspect", "*", "--dbt", self.folder, status=status)
         return {entry["asset"]: entry["status"] for entry in report["assets"]}
@@ -107,8 +113,7 @@ def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
     shop.harness.change_policy("home", [node], POLICY, deferral)
     shop.dbt("retry").expect(0, refused="success", after="success")
     assert node.get_latest_version("marts/after")["rows"] == 3
-    node.comity("audit", "--out", report := shop.harness.place / "report")
-    run_comity("verify", report, "--roots", node.home / "roots.toml", status=0)
+    assert read_report_statuses(node, shop.harness.place / "report")["approved"] == ("written", "")
 
 
 def test_failed_test_blocks_only_the_version_that_it_read(shop):
@@ -120,14 +125,14 @@ def test_failed_test_blocks_only_the_version_that_it_read(shop):
         phones="select id from {{ ref('repeat_buyers') }} where phone is null",
     )
 
-    def is_readable():
-        version = shop.node.get_latest_version("repeat_buyers")
-        return shop.node.bridge.verify_input(
-            ReadRequest("", "repeat_buyers", version["digest"], version["size"])
-        ).admitted
+    is_readable = partial(shop.is_readable, "repeat_buyers")
 
     shop.dbt("build").expect(1, few="fail", phones="warn", reader="skipped")
     assert not is_readable()
+    assert read_report_statuses(shop.node, shop.harness.place / "report")["reader"] == (
+        "discarded",
+        "model_skipped",
+    )
     shop.dbt("retry", MOST="9").expect(1, few="pass", reader="error")
     assert is_readable()
 
@@ -138,6 +143,84 @@ def test_failed_test_blocks_only_the_version_that_it_read(shop):
     shop.dbt("test").expect(1, few="fail")
     shop.dbt("build", "--empty", "--select", "few").expect(0, few="pass")
     assert not is_readable()
+
+
+def test_canceled_test_blocks_nothing(shop):
+    shop.start()
+    shop.write("tests", endless=f"{select('customers')}, range(10000000000000) where hash(range + id) = 0")
+    # With two threads, the test is running by the time that this chain of models fails.
+    shop.write(
+        lookup="select 1 as id", second=select("lookup"), third=select("second"), fourth=select("third")
+    )
+    shop.write(broken=select("fourth") + " where absent")
+
+    run = shop.dbt("build", "--fail-fast", "--threads", "2", "-s", "customers", "lookup+")
+    run.expect(1, customers="success", broken="error")
+    assert shop.is_readable("customers")
+
+
+def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
+    node, rows = shop.node, "select 1 as id, 'a@example.org' as email"
+    shop.start(policy=build_policy_toml({"*/feed": MASKED}))
+    shop.write(feed=rows)
+    shop.dbt("run", "-s", "feed").expect(0)
+    (shop.folder / "models/feed.sql").unlink()
+    shop.write(renamed="{{ config(alias='feed') }} " + rows)
+
+    def list_causes(**variables):
+        run = shop.dbt("--json", "run", "-s", "renamed", **variables).expect(1)
+        return run.report["models"]["renamed"]["causes"]
+
+    token = node.home / "tokens/bridge"
+    moved = token.rename(shop.harness.place / "token")
+    assert list_causes() == ["relation_mismatch"]
+    moved.rename(token)
+    node.stop()
+    assert list_causes() == ["relation_mismatch"]
+    assert list_causes(COMITY_PREVIEW="pr-1") == ["node_not_running"]
+    shop.dbt("seed").expect(0, customers="success")
+    file = node.home / "protected-relations.jsonl"
+    file.write_bytes((content := file.read_bytes())[:-9])
+    assert list_causes() == ["config_wrong"]
+    assert shop.query("from feed") == [(1, "hidden")]
+    shop.harness.start(node)
+    assert file.read_bytes() == content
+
+    shop.harness.change_policy("home", [node], build_policy_toml({"*/renamed": "internal"}))
+    node.comity("audit-mode", "start", "*/renamed")
+    node.stop()
+    shop.dbt("run", "-s", "renamed").expect(0, renamed="success")
+
+
+def test_table_of_an_unfinished_build_cannot_be_read(shop):
+    shop.start()
+    shop.write(
+        staged=select("customers"), viewed=select("staged", materialized="view"), reader=select("viewed")
+    )
+    shop.dbt("build").expect(0)
+    hook = {"sql": "select absent", "transaction": False}
+    shop.write(staged=select("customers", post_hook=hook) + " limit 1")
+    shop.dbt("run", "-s", "staged").expect(1, staged="error")
+
+    run = shop.dbt("--json", "run", "-s", "reader").expect(1)
+    assert run.report["models"]["reader"]["causes"] == ["content_changed"]
+
+
+def test_pass_does_not_clear_the_failure_of_a_test_with_the_same_name(shop):
+    shop.start()
+    shop.write(
+        "macros",
+        lacks="{% test lacks(model, rows) %} select id from {{ model }} where {{ rows }} {% endtest %}",
+    )
+    shop.write(checked=select("customers"))
+    tests = [{"lacks": {"rows": f"id {sign} 0", "config": {"tags": [tag]}}} for sign, tag in (">a", "<b")]
+    (shop.folder / "models/checked.yml").write_text(
+        json.dumps({"models": [{"name": "checked", "data_tests": tests}]})
+    )
+
+    shop.dbt("build", "--exclude", "tag:b").expect(1, lacks_checked_id_0="fail")
+    shop.dbt("test", "-s", "tag:b").expect(0, lacks_checked_id_0="pass")
+    assert not shop.is_readable("checked")
 
 
 def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop, monkeypatch):
@@ -204,6 +287,7 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     node = shop.node
     shop.start()
     shop.write(history=select("customers", materialized="incremental"), reader=select("history"))
+    shop.write(live="{{ config(materialized='view') }} select random() as value", mart=select("live"))
     (shop.folder / "models/unit.yml").write_text(UNIT_TEST)
     node.stop()
     stopped = shop.dbt("--json", "build").expect(1, customers="error", repeat_buyers="skipped")
@@ -217,7 +301,7 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     restore_node(shop.harness, node, backup)
     node.comity("node", "restore", "--confirm")
     shop.dbt("build", "-s", "reader").expect(1, reader="error", is_empty="skipped")
-    shop.dbt("run").expect(1, repeat_buyers="success", history="error", reader="skipped")
+    shop.dbt("run", "--exclude", "live").expect(1, mart="success", history="error", reader="skipped")
     shop.dbt("run", "--full-refresh").expect(0, history="success", reader="success")
 
 

@@ -1,0 +1,53 @@
+"""Reads the node's file of protected relations, so that a renamed model can't replace one while the node is down."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from comity.node.client import NodeClient, NodeError, WorkerAccess
+from comity.node.client.local_node import LocalNode
+from comity.node.client.relation_schemas import (
+    RELATIONS_FILE,
+    RelationsRequest,
+    RelationsResponse,
+    RelationWrite,
+)
+from comity.node.client.stored_data_client import fetch_relations
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import escape_asset_name
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_location import NodeLocation
+
+
+def look_up_relations(
+    get_client: Callable[[], NodeClient], home: NodeLocation | None, request: RelationsRequest
+) -> RelationsResponse:
+    """Ask the node about the relations of a command that has no permit, or else use what the node last knew.
+
+    Raises:
+        `NodeError` or `ConfigError`: if the request fails and the file can't stand in for it. A worker has no such
+            file, and it doesn't list all the tables that a preview must not overwrite.
+    """
+    try:
+        return fetch_relations(get_client(), request)
+    except (NodeError, ConfigError):
+        if request.realm or home is None or isinstance(home, WorkerAccess):
+            raise
+        if (governed := read_governed_assets(home)) is None:
+            raise
+    path = (home.home if isinstance(home, LocalNode) else home) / RELATIONS_FILE
+    try:
+        writes = msgspec.json.Decoder(RelationWrite).decode_lines(path.read_bytes())
+    except FileNotFoundError:
+        return RelationsResponse()
+    except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as exc:
+        raise ConfigError(f"Cannot read {path} ({exc}). Start the node, which recreates the file.") from exc
+    latest = {write.build.relation.key: write for write in writes}
+    return RelationsResponse(
+        writes=[write for write in latest.values() if not governed.are_all_in_audit_mode([write.asset])],
+        with_exact_entry=[
+            name for name in request.outputs or () if escape_asset_name(name) in governed.exact
+        ],
+    )
