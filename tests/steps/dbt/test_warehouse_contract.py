@@ -1,6 +1,9 @@
 """The contract that governed dbt models meet on every warehouse.
 
 CI runs it on DuckDB, PostgreSQL, and Snowflake's emulator. `scripts/test --neighbours` runs it on the other engines.
+
+Each test gives dbt a plan, as the Dagster bridge does. Those that use `open_project` also run through `comity dbt` and
+a real node. CI does that on DuckDB, and `COMITY_THOROUGH=1` on all three.
 """
 
 import base64
@@ -27,6 +30,7 @@ from comity.steps.dbt.adapters import build_cast
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan
 from comity.steps.engines.lost_classes import compute_column_key_hex
+from dbt_command_runs import CommandRunner
 from dbt_commands import DbtCommand
 from dbt_projects import GovernedRun, write_project
 from dbt_warehouses import CI_ADAPTERS, NEIGHBOUR_ADAPTERS, start_dbt_warehouse
@@ -36,6 +40,7 @@ from study_coalitions import NORTH, build_policy_toml, run_study_harness
 pytestmark = pytest.mark.slow
 
 ADAPTERS = NEIGHBOUR_ADAPTERS if os.environ.get("COMITY_NEIGHBOURS") else CI_ADAPTERS
+COMMAND_ADAPTERS = CI_ADAPTERS if os.environ.get("COMITY_THOROUGH") == "1" else ("duckdb",)
 LOCAL, UNMETERED = ("duckdb", "postgres"), ("duckdb", "postgres", "spark")
 MARK = "zqmarked"
 COLUMNS = {
@@ -83,12 +88,17 @@ YEAR, PREFIX = oblige("coarser", "born", to="year"), oblige("coarser", "zip", fi
 UNRESTRICTED = PermittedOutput("north/model", "", "execute", [], all_columns=True)
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param(name, marks=pytest.mark.xdist_group(f"dbt-{name}")) for name in ADAPTERS],
-)
+def pytest_generate_tests(metafunc):
+    names = ADAPTERS
+    if "open_project" in metafunc.fixturenames:
+        names = [*names, *(f"{name}-command" for name in COMMAND_ADAPTERS if name in names)]
+    cases = [pytest.param(name, marks=pytest.mark.xdist_group(f"dbt-{name}")) for name in names]
+    metafunc.parametrize("warehouse", cases, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module")
 def warehouse(request, tmp_path_factory):
-    adapter = request.param
+    adapter = request.param.removesuffix("-command")
     rows = " union all ".join(
         "select "
         + ", ".join(
@@ -109,19 +119,19 @@ def warehouse(request, tmp_path_factory):
 class Project:
     """A dbt project with its own schema. Each model is given as its SQL and its permit."""
 
-    def __init__(self, warehouse, folder, schema):
+    def __init__(self, warehouse, folder, schema, runner=None):
+        self.runner = runner
         self.warehouse, self.folder, self.schema = warehouse, folder, schema
         self.log_start, self.output = len(warehouse.read_query_log()), ""
 
-    def run(self, models, *options, files=None, **plan):
+    def run(self, models, *options, files=None, command="build", **plan):
         """Build the models, and return Comity's result for each of them."""
         kinds = {name: "snapshot" if "endsnapshot" in sql else "model" for name, (sql, _) in models.items()}
         sources = {f"{kinds[name]}s/{name}.sql": sql for name, (sql, _) in models.items()}
         write_project(self.folder, self.warehouse.target(self.schema), sources | (files or {}))
         permits = {f"{kinds[name]}.shop.{name}": permitted for name, (_, permitted) in models.items()}
-        self.last = GovernedRun(
-            self.folder, "build", *options, models=permits, warehouse=self.warehouse, values=VALUES, **plan
-        )
+        run = self.runner.run if self.runner else partial(GovernedRun, values=VALUES, **plan)
+        self.last = run(self.folder, command, *options, models=permits, warehouse=self.warehouse)
         self.output += self.last.output
         assert self.last.built.keys() == permits.keys(), str(self.last.results or self.last.output)
         return {name: self.last.built[f"{kinds[name]}.shop.{name}"] for name in models}
@@ -166,6 +176,13 @@ class Project:
         assert {str(self.folder / "logs/dbt.log"), str(self.folder / "target/manifest.json")} <= places.keys()
         secrets = (MARK, KEY.hex(), base64.b64encode(KEY).decode().lower(), LISTED.hex())
         return [place for place, text in places.items() if any(secret in text.lower() for secret in secrets)]
+
+
+@pytest.fixture
+def open_project(warehouse, tmp_path, request):
+    with run_study_harness() as harness:
+        is_command = request.node.callspec.params["warehouse"].endswith("-command")
+        yield partial(Project, warehouse, tmp_path, runner=CommandRunner(harness) if is_command else None)
 
 
 def list_problems(built):
@@ -302,14 +319,14 @@ def assert_inspection_agrees(project, built):
     assert (measured.relation, measured.content.digest, measured.content.rows) == (relation, built.digest, 2)
 
 
-def test_snapshot_records_changes_without_withheld_columns(warehouse, tmp_path):
+def test_snapshot_records_changes_without_withheld_columns(warehouse, open_project):
     if warehouse.adapter in ("trino", "spark"):
         pytest.skip("the test catalog can't update rows")
-    project = Project(warehouse, tmp_path, "snapshots")
+    project = open_project("snapshots")
     moved = "select id, replace(ward, 'south', 'east') as ward, name, email from planted.people"
 
-    for sql in (ROWS, moved):
-        built = project.run({"history": (snapshot("history", sql), export("id ward"))})
+    for sql, command in ((ROWS, "build"), (moved, "snapshot")):
+        built = project.run({"history": (snapshot("history", sql), export("id ward"))}, command=command)
         assert not list_problems(built), str(list_problems(built))
 
     rows = warehouse.execute(
@@ -322,10 +339,10 @@ def test_snapshot_records_changes_without_withheld_columns(warehouse, tmp_path):
     assert project.find_leaks() == []
 
 
-def test_refusals_come_before_pre_hooks_or_say_that_they_ran(warehouse, tmp_path):
+def test_refusals_come_before_pre_hooks_or_say_that_they_ran(warehouse, open_project):
     if warehouse.adapter not in CI_ADAPTERS:
         pytest.skip("the other engines' test catalogs can't all delete rows")
-    project = Project(warehouse, tmp_path, "hooks")
+    project = open_project("hooks")
     reloaded = model("incremental", pre_hook="delete from {{ this }} where id > 3", unique_key="id")
     helper = "create table hooks.helper as select * from planted.people"
     models = {
@@ -356,8 +373,8 @@ def test_refusals_come_before_pre_hooks_or_say_that_they_ran(warehouse, tmp_path
     assert [sizes[name] for name in ("old_rows", "unlisted", "lost_key", "needs_hook")] == [5, 5, 5, 10]
 
 
-def test_tests_of_withheld_columns_are_skipped_and_their_stored_failures_dropped(warehouse, tmp_path):
-    project = Project(warehouse, tmp_path, "tested")
+def test_tests_of_withheld_columns_are_skipped_and_their_stored_failures_dropped(warehouse, open_project):
+    project = open_project("tested")
     columns = [
         {"name": "ward", "data_tests": ["not_null", "unique"]},
         {"name": "id", "data_tests": ["unique"]},
@@ -385,16 +402,18 @@ def test_tests_of_withheld_columns_are_skipped_and_their_stored_failures_dropped
     )
 
 
-def test_changed_materialized_view_needs_a_full_refresh(warehouse, tmp_path):
+def test_changed_materialized_view_needs_a_full_refresh(warehouse, open_project):
     if warehouse.adapter != "postgres":
         pytest.skip("only the PostgreSQL server has materialized views")
-    project = Project(warehouse, tmp_path, "stored")
+    project = open_project("stored")
     models = dict.fromkeys(
         ("same", "changed", "same_unknown", "changed_unknown"), (model("materialized_view"), permit("id"))
     )
     first = project.run(models)
     known = RelationsResponse(
-        writes=[RelationWrite("model", first[name].build) for name in ("same", "changed")]
+        writes=[
+            RelationWrite("model", first[name].build) for name in ("same", "changed") if not project.runner
+        ]
     )
     models |= dict.fromkeys(
         ("changed", "changed_unknown"), (model("materialized_view", f"{ROWS} where id = 1"), permit("id"))
@@ -405,10 +424,10 @@ def test_changed_materialized_view_needs_a_full_refresh(warehouse, tmp_path):
     assert warehouse.execute("select * from stored.changed") == [[1]]
 
 
-def test_microbatch_model_is_masked_in_every_batch(warehouse, tmp_path):
+def test_microbatch_model_is_masked_in_every_batch(warehouse, open_project):
     if warehouse.adapter not in CI_ADAPTERS:
         pytest.skip("the other engines need their own settings to replace a batch")
-    project = Project(warehouse, tmp_path, "batches")
+    project = open_project("batches")
     tables = [{"name": "people", "config": {"event_time": "born"}}]
     files = {"models/sources.yml": json.dumps({"sources": [{"name": "planted", "tables": tables}]})}
     batched = model(
@@ -427,7 +446,7 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, tmp_path):
         assert (list_problems(built), project.last.status) == ({}, 0)
         assert (built["batched"].rows, built["batched"].keeps_rows) == (2, keeps_rows)
 
-    if warehouse.adapter == "duckdb":
+    if warehouse.adapter == "duckdb" and project.runner is None:
         # After a restore, a full refresh must get through every batch.
         models, lost = {"batched": (batched, export("id email born", MASK))}, ("model.shop.batched",)
         assert (
@@ -443,8 +462,8 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, tmp_path):
     assert project.find_leaks() == []
 
 
-def test_unsafe_models_are_refused_before_the_build(warehouse, tmp_path):
-    project, adapter = Project(warehouse, tmp_path, "refusals"), warehouse.adapter
+def test_unsafe_models_are_refused_before_the_build(warehouse, open_project):
+    project, adapter = open_project("refusals"), warehouse.adapter
     nested, array = {
         "duckdb": ("[{'a': name}]", "[email]"),
         "postgres": ("json_build_object('a', name)", "array[email]"),
@@ -498,8 +517,8 @@ def test_unsafe_models_are_refused_before_the_build(warehouse, tmp_path):
     assert project.find_leaks() == []
 
 
-def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, tmp_path):
-    project = Project(warehouse, tmp_path, "stricter")
+def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, open_project):
+    project = open_project("stricter")
     grown, group = model("incremental"), oblige("min_group_rows", "ward", rows=2)
     project.run({"grown": (grown, permit("id email")), "ungrouped": (grown, permit("id email", MASK))})
     before = project.read()
@@ -517,10 +536,10 @@ def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, tmp_p
     assert project.find_leaks() == []
 
 
-def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, tmp_path):
+def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, open_project):
     if warehouse.adapter != "snowflake":
         pytest.skip("Comity queries only Snowflake for policies")
-    project = Project(warehouse, tmp_path, "policies")
+    project = open_project("policies")
     models = {"with_row_policy": (model("incremental"), permit("id email", MASK))}
     assert list_problems(project.run(models)) == {}
     before = project.read()
@@ -529,8 +548,8 @@ def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, tmp_path):
     assert project.read() == before
 
 
-def test_readers_lose_rows_that_a_hook_adds(warehouse, tmp_path):
-    project = Project(warehouse, tmp_path, "hooked")
+def test_readers_lose_rows_that_a_hook_adds(warehouse, open_project):
+    project = open_project("hooked")
     hook = "insert into {{ this }} select id, email from planted.people"
     models = {"leaky": (model("table", post_hook=hook), permit("id email", MASK))}
     if warehouse.adapter == "snowflake":
@@ -549,8 +568,8 @@ def test_readers_lose_rows_that_a_hook_adds(warehouse, tmp_path):
         assert (project.read(), project.find_leaks()) == ({}, [])
 
 
-def test_contracts_and_unit_tests_work_with_withheld_columns(warehouse, tmp_path):
-    project = Project(warehouse, tmp_path, "contracts")
+def test_contracts_and_unit_tests_work_with_withheld_columns(warehouse, open_project):
+    project = open_project("contracts")
     text = {"bigquery": "string", "spark": "string", "clickhouse": "String"}.get(warehouse.adapter, "varchar")
     nullable = "Nullable(String)" if text == "String" else text
     text, nullable = ("text", "text") if warehouse.adapter == "postgres" else (text, nullable)
@@ -650,8 +669,8 @@ def test_self_test_passes_and_catches_a_wrong_dialect_entry(warehouse, tmp_path)
     assert warehouse.read_schema("wrong") == {}
 
 
-def test_adapter_specific_settings_and_types(warehouse, tmp_path):
-    project, adapter = Project(warehouse, tmp_path, "specific"), warehouse.adapter
+def test_adapter_specific_settings_and_types(warehouse, open_project):
+    project, adapter = open_project("specific"), warehouse.adapter
     recent = ROWS + "{% if is_incremental() %} where born >= _dbt_max_partition {% endif %}"
     enum = "select id, email, cast(ward as Enum8('north' = 1, 'south' = 2)) as ward from planted.people"
     by_day = {"partition_by": {"field": "born", "data_type": "date"}, "require_partition_filter": True}

@@ -1,0 +1,85 @@
+"""Runs a warehouse contract test's models through `comity dbt`, with a real policy that yields the test's permits."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from types import SimpleNamespace
+
+from comity.node.client import CodedReason
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
+from dbt_commands import DbtCommand
+from study_coalitions import NORTH, build_policy_toml
+
+
+def _format_toml(value):
+    if isinstance(value, dict):
+        return "{ " + ", ".join(f"{key} = {_format_toml(item)}" for key, item in value.items()) + " }"
+    return json.dumps(value)
+
+
+def build_policy_entry(permitted):
+    """Return the data class and settings of an entry with a permit's columns and obligations."""
+    tables, lists = defaultdict(dict), defaultdict(list)
+    for obligation in permitted.obligations:
+        options = dict(obligation.parameters)
+        column = options.pop("column")
+        match obligation.code:
+            case "fixed" if options:
+                tables["mask"][column] = options["value"]
+            case "fixed":
+                lists["mask"].append(column)
+            case "coarser":
+                tables["generalize"][column] = options.get("to", options)
+            case "min_count":
+                tables["min_count"][column] = options["least"]
+            case "min_group_rows":
+                tables["min_group"] = {
+                    "by": [*tables["min_group"].get("by", ()), column],
+                    "size": options["rows"],
+                }
+            case code:
+                lists[{"pseudonym": "pseudonymize"}.get(code, code)].append(column)
+    if permitted.columns:
+        lists["keep"] = permitted.columns
+    if not permitted.export and "email" in permitted.columns and "mask" not in tables:
+        lists["keep_personal"] = ["email"]
+    settings = (f"{key} = {_format_toml(value)}" for key, value in (*tables.items(), *lists.items()))
+    return "\n".join(["outgoing" if permitted.export else "internal", *settings])
+
+
+class CommandRunner:
+    """A node whose `run` method stands in for `dbt_projects.GovernedRun`."""
+
+    def __init__(self, harness):
+        self._harness, self._node, self._policy = harness, harness.member(NORTH), ""
+
+    def run(self, folder, *arguments, models, warehouse):
+        names = {model: model.split(".")[2] for model in models}
+        entries = {f"*/{names[model]}": build_policy_entry(permitted) for model, permitted in models.items()}
+        policy = f'closed = ["outgoing"]\n{build_policy_toml(entries)}'
+        if policy != self._policy:
+            publish = self._harness.change_policy if self._policy else self._harness.create_coalition
+            publish("home", [self._node], policy)
+            self._policy = policy
+        done = DbtCommand(folder, "--json", *arguments, warehouse=warehouse, COMITY_HOME=str(self._node.home))
+        return SimpleNamespace(
+            status=done.status,
+            output=done.output,
+            results={
+                each["unique_id"]: (each["status"], each["message"]) for each in done.artifact["results"]
+            },
+            built={model: self._describe_model(done, name) for model, name in names.items()},
+        )
+
+    def _describe_model(self, done, name):
+        """Return the fields of a `ModelResult` that the command's output or the node's record has too."""
+        report = done.report["models"][name]
+        if report["causes"]:
+            return SimpleNamespace(problem=CodedReason(report["causes"][0], message=done.messages[name]))
+        assert report["record"], done.output
+        version = self._node.get_latest_version(name)
+        assert version["actuation"] == report["record"]
+        return SimpleNamespace(
+            problem=None, rows=version["rows"], keeps_rows=OLDER_ROWS_SUFFIX in version["media_type"]
+        )
