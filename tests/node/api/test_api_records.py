@@ -170,6 +170,7 @@ async def test_partner_joining_single_member_coalition_can_use_existing_versions
 async def test_node_writes_governed_patterns_file_for_local_programs(house: InProcessNode) -> None:
     said = json.loads(house.home.governed.read_text())
     assert said == {
+        "exact": ["guarded", "patients", "pooled", "released", "survival"],
         "member": NORTH,
         "patterns": sorted(rule.pattern for rule in build_policy_body().assets),
         "namespaces": [NORTH],
