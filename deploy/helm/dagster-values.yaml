@@ -16,6 +16,10 @@ serviceAccount:
 # For a private registry, list its Secrets here, as in [{name: registry}]. The code servers and launchers reuse this list.
 imagePullSecrets: &pullSecrets []
 
+postgresql:
+  # SQLAlchemy 2.1 defaults to psycopg 3, but dagster-postgres installs psycopg2.
+  postgresqlScheme: postgresql+psycopg2
+
 extraManifests:
   - apiVersion: v1
     kind: ServiceAccount

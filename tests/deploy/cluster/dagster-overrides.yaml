@@ -8,7 +8,6 @@ postgresql:
   postgresqlHost: postgresql
   postgresqlUsername: postgres
   postgresqlDatabase: postgres
-  postgresqlScheme: postgresql+psycopg2
 # The storage that the manual tells users to add. The path is on the cluster's own machine, and is deleted with it.
 runLauncher:
   config:

@@ -33,7 +33,7 @@ metadata: {name: dagster-instance}
 data:
   dagster.yaml: |
     telemetry: {enabled: false}
-    storage: {postgres: {postgres_url: "postgresql+psycopg2://postgres@postgresql/postgres"}}
+    storage: {postgres: {postgres_url: "{{ .Values.postgresql.postgresqlScheme | default "postgresql" }}://postgres@postgresql/postgres"}}
     run_launcher: {{ toJson .Values.runLauncher.config.customRunLauncher }}
     run_coordinator: {{ toJson .Values.dagsterDaemon.runCoordinator.config.customRunCoordinator }}
     run_monitoring: {enabled: true, start_timeout_seconds: {{ .Values.dagsterDaemon.runMonitoring.startTimeoutSeconds }}}
