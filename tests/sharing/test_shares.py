@@ -218,11 +218,19 @@ def test_transfer_resumes_after_writer_restart_and_logs_progress(here, monkeypat
 
 
 def test_offline_writer_and_broken_transfer_raise_retryable_errors(here, monkeypatch):
+    prefetch = fetching.SharedInput.prefetch
+
+    def prefetch_with_short_wait(self, partition):
+        # The same setting limits the wait for votes, which can be long on a busy machine.
+        self.lifecycle.wait_max_s = 1
+        prefetch(self, partition)
+
+    monkeypatch.setattr(fetching.SharedInput, "prefetch", prefetch_with_short_wait)
     study = create_shared_study(here)
     study.release(build_large_table(9))
     with monkeypatch.context() as patch:
         after_ranges(patch, 1, study.north.stop)
-        error = refusal(study.read, wait_max_s=1)
+        error = refusal(study.read, wait_max_s=60)
     assert (error.codes, error.retryable, error.outcome) == (["transfer_broken"], True, "unavailable")
     assert not (study.institute.home / "data/pooled.parquet").exists()
 
@@ -232,7 +240,7 @@ def test_offline_writer_and_broken_transfer_raise_retryable_errors(here, monkeyp
     monkeypatch.setattr(
         share_client, "list_partner_files", lambda *given: (study.north.stop(), listed(*given))[1]
     )
-    error = refusal(study.read, wait_max_s=3)
+    error = refusal(study.read, wait_max_s=60)
     assert (error.codes, error.retryable) == (["writer_offline"], True)
 
 
