@@ -16,7 +16,6 @@ from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
-from comity.steps.engines.adapters.spark import SparkEngine
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
 from comity.steps.engines.contents import measure_for_verification
 from comity.steps.engines.exports import defer_column_reports
@@ -36,7 +35,6 @@ from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
 from comity.steps.lifecycle.exports import build_audit_mode_export
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.project_stores.spark_frames import open_frame_as_query
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
@@ -98,6 +96,8 @@ class EngineTableLocation(AssetLocation):
         return convert_to_arrow(version.content)
 
     def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
+        from comity.steps.engines.adapters.spark import SparkEngine
+
         with open_table(self._table, self.asset.name) as target:
             if not isinstance(target.engine, SparkEngine):
                 return super().read_spark_frame(read_version)
@@ -170,6 +170,8 @@ class EngineTableLocation(AssetLocation):
             if isinstance(query, Query):
                 self._require_declared_inputs(lifecycle, target, query)
             else:
+                from comity.steps.project_stores.spark_frames import open_frame_as_query
+
                 query = stack.enter_context(open_frame_as_query(query, target))
             return publish_query(target, query, permitted, self._partition_filters, self.asset.subject, note)
 
