@@ -327,8 +327,8 @@ class PermitEnforcer:
             )
         )
 
-    def on_turn(self, unique_id: str, *, is_skipped: bool) -> None:
-        self._results.append_turn(unique_id, is_skipped=is_skipped)
+    def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
+        self._results.append_reached_model(unique_id, is_skipped=is_skipped)
 
     def explain_untestable_column(self, test: DbtModel) -> str:
         built = [self._find_built_columns(test, parent) for parent in test.parents]

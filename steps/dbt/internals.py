@@ -113,7 +113,7 @@ class ModelEnforcer(Protocol):
         """
         ...
 
-    def on_turn(self, unique_id: str, *, is_skipped: bool) -> None:
+    def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         """Note that dbt has reached a model, and is about to either skip or build it."""
         ...
 
@@ -319,8 +319,12 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
     )
     patch_method(import_module("dbt.task.test").TestRunner, "execute", functools.partial(_run_test, enforcer))
-    patch_method(run.ModelRunner, "on_skip", functools.partial(_note_turn, enforcer, is_skipped=True))
-    patch_method(run.ModelRunner, "safe_run", functools.partial(_note_turn, enforcer, is_skipped=False))
+    patch_method(
+        run.ModelRunner, "on_skip", functools.partial(_report_model_reached, enforcer, is_skipped=True)
+    )
+    patch_method(
+        run.ModelRunner, "safe_run", functools.partial(_report_model_reached, enforcer, is_skipped=False)
+    )
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
@@ -328,10 +332,10 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
 
 
-def _note_turn(
+def _report_model_reached(
     enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any], *, is_skipped: bool
 ) -> Any:
-    enforcer.on_turn(arguments["self"].node.unique_id, is_skipped=is_skipped)
+    enforcer.on_model_reached(arguments["self"].node.unique_id, is_skipped=is_skipped)
     return original()
 
 

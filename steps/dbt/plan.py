@@ -188,7 +188,7 @@ class ModelResultsFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._turns_path = path.with_suffix(".turns")
+        self._reached_models_path = path.with_suffix(".reached")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -197,18 +197,20 @@ class ModelResultsFile:
         with open(self.path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
 
-    def append_turn(self, model: str, *, is_skipped: bool) -> None:
+    def append_reached_model(self, model: str, *, is_skipped: bool) -> None:
         """Note that dbt has reached a model, and is about to either skip or build it."""
-        with open(self._turns_path, "ab", buffering=0, opener=open_private) as file:
+        with open(self._reached_models_path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode((model, is_skipped)) + b"\n")
 
     def list_skipped(self) -> set[str]:
         """Return the models that dbt has skipped, and that none of the step's other commands has tried to build."""
         try:
-            turns = set(msgspec.json.Decoder(tuple[str, bool]).decode_lines(self._turns_path.read_bytes()))
+            reached = set(
+                msgspec.json.Decoder(tuple[str, bool]).decode_lines(self._reached_models_path.read_bytes())
+            )
         except (OSError, msgspec.DecodeError):
             return set()
-        return {model for model, _ in turns if (model, False) not in turns}
+        return {model for model, _ in reached if (model, False) not in reached}
 
     def read_latest(self) -> dict[str, ModelResult]:
         """Read any new lines, and return the latest result for each model, keyed by dbt's unique ID.

@@ -169,6 +169,18 @@ async def test_each_output_gets_exactly_one_terminal_event(place: Path) -> None:
     assert ends[3]["run"]["facets"]["errorMessage"]["message"] == "context_drifted"
 
 
+async def test_skipped_model_is_reported_as_aborted(place: Path) -> None:
+    with run_receiver() as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
+            node = houses[NORTH]
+            await publish_automation_credential(node)
+            intent = (await submit_step(node, build_step_request("plain/a"))).intent
+            await node.call_api(lambda client: client.start_output(StartRequest(intent, "plain/a")))
+            failure = FailureRequest(intent, "run-1", codes_by_asset={"plain/a": ["model_skipped"]})
+            await node.call_api(lambda client: client.report_failure(failure))
+            assert summarize_events(await receive_events(endpoint, 2)) == ["START plain/a", "ABORT plain/a"]
+
+
 async def test_location_names_dataset_but_is_not_stored_in_records(place: Path) -> None:
     table = ("postgres://warehouse:5432", "shop.public.orders")
     with run_receiver() as endpoint:
