@@ -10,6 +10,8 @@ from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relat
 
 RELATIONS_FILE: Final = "protected-relations.jsonl"
 """The file in the node directory that has one `RelationWrite` per line. The last line about a relation applies."""
+RELATIONS_HEADER: Final = b'{"format":1}\n'
+"""The first line of that file. Without it, earlier lines may have been lost."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from comity.node.core.control_records import iter_control_records, list_control_
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
 from comity.node.node_dir.node_directory import NodeDirectory, read_governed_file
+from comity.node.node_dir.outage_files import invalidate_on_error
 from comity.node.node_dir.private_files import write_file
 from comity.node.node_dir.restore_history import read_restores
 from comity.protocol.errors import ConfigError
@@ -119,11 +120,8 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
                 audit_mode.signed, audit_mode.synced_state = signed, state
     content = {**(governed or governed_file), "signed": list(mode.signed.patterns)}
     if (governed or governed_file) and content != governed_file:
-        try:
+        with invalidate_on_error(mode.home.governed):
             write_file(mode.home.governed, msgspec.json.encode(content))
-        except ConfigError as exc:
-            # The next refresh will retry.
-            log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the message gives the file and the cause
 
 
 def _can_sign_audit_mode(core: CoalitionCore) -> bool:

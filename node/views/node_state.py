@@ -296,7 +296,7 @@ def build_governed_file(core: CoalitionCore) -> dict[str, Any] | None:
     exact = sorted(
         {name for each in core.coalitions.list_active_cores() for name in iter_exact_entries(each)}
     )
-    return fields | {"exact": exact} if exact else fields
+    return fields | {"exact": exact, "has_relations_file": True}
 
 
 def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsResponse:

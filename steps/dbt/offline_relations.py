@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
@@ -10,6 +11,7 @@ from comity.node.client import NodeClient, NodeError, WorkerAccess
 from comity.node.client.local_node import LocalNode
 from comity.node.client.relation_schemas import (
     RELATIONS_FILE,
+    RELATIONS_HEADER,
     RelationsRequest,
     RelationsResponse,
     RelationWrite,
@@ -38,16 +40,23 @@ def look_up_relations(
         if (governed := read_governed_assets(home)) is None:
             raise
     path = (home.home if isinstance(home, LocalNode) else home) / RELATIONS_FILE
-    try:
-        writes = msgspec.json.Decoder(RelationWrite).decode_lines(path.read_bytes())
-    except FileNotFoundError:
+    if not (governed.has_relations_file or path.exists()):
         return RelationsResponse()
-    except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as exc:
-        raise ConfigError(f"Cannot read {path} ({exc}). Start the node, which recreates the file.") from exc
-    latest = {write.build.relation.key: write for write in writes}
+    latest = {write.build.relation.key: write for write in _read_relations_file(path)}
     return RelationsResponse(
         writes=[write for write in latest.values() if not governed.are_all_in_audit_mode([write.asset])],
         with_exact_entry=[
             name for name in request.outputs or () if escape_asset_name(name) in governed.exact
         ],
     )
+
+
+def _read_relations_file(path: Path) -> list[RelationWrite]:
+    remedy = "Start the node, which recreates the file."
+    try:
+        content = path.read_bytes()
+        if content.startswith(RELATIONS_HEADER):
+            return msgspec.json.Decoder(RelationWrite).decode_lines(content.removeprefix(RELATIONS_HEADER))
+    except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as exc:
+        raise ConfigError(f"Cannot read {path} ({exc}). {remedy}") from exc
+    raise ConfigError(f"{path} is incomplete. {remedy}")

@@ -25,7 +25,7 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
-from comity.steps.storage.interfaces import AssetPartition
+from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 
 
 def build_refusal(cause: CodedReason) -> StepRefused:
@@ -90,8 +90,8 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
     retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
     evidence = {name: project.collect_write_evidence(name) for name in inputs}
     sources = {name: {name}.union(*each.view_sources.values()) for name, each in evidence.items()}
-    tables = (name for name in set[str]().union(*sources.values()) if not project.is_view(name))
-    names = {*inputs, *retained, *(name for name in tables if name not in models.ids)} & project.models.keys()
+    not_rebuilt = set[str]().union(*sources.values()).difference(models.ids)
+    names = {*inputs, *retained, *not_rebuilt} & project.models.keys()
     request = RelationsRequest(inputs=list(map(PartitionName, sorted(names))), with_gaps=True)
     with_lost_rows, with_lost_writes = list[str](), set[str]()
     for recorded in fetch_step_relations(step, request).inputs:
@@ -100,12 +100,18 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
         if recorded.asset in models.ids:
             if not facts.is_waived and _has_lost_rows(task, recorded):
                 with_lost_rows.append(recorded.asset)
-        elif _has_table_changed(task, step, recorded, is_input=recorded.asset in evidence):
-            if "restore" in recorded.gaps:
-                with_lost_writes.add(recorded.asset)
-            elif BLOCKING_GAPS.isdisjoint(recorded.gaps) and not facts.is_waived:
-                text = f"{recorded.asset} has changed since its latest record, after an unfinished build. Rebuild it."
-                raise build_refusal(CodedReason("content_changed", message=text))
+            continue
+        content = task.hash_table(project.ids[recorded.asset]) if recorded.digest else None
+        if content is None:
+            continue
+        if content.digest == recorded.digest:
+            if recorded.asset in evidence:
+                _report_verified_read(step, recorded.asset, content)
+        # A view's rows can also change without a write, so a different hash doesn't prove that one was lost.
+        elif "restore" in recorded.gaps and not project.is_view(recorded.asset):
+            with_lost_writes.add(recorded.asset)
+        elif BLOCKING_GAPS.isdisjoint(recorded.gaps) and not facts.is_waived:
+            raise _build_changed_input_refusal(recorded)
     models.require_full_refresh(with_lost_rows)
     facts.unhashed = set(inputs).difference(asset for asset, _ in step.reads)
     for name, each in evidence.items():
@@ -114,19 +120,14 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
         )
 
 
-def _has_table_changed(
-    task: DbtTask, step: StepLifecycle, recorded: InputRelation, *, is_input: bool
-) -> bool:
-    """Compare a model's hash with its record, and count a matching input as a verified read."""
-    content = task.hash_table(task.project.ids[recorded.asset]) if recorded.digest else None
-    if content is None:
-        return False
-    if content.digest != recorded.digest:
-        # A view's rows change with its sources.
-        return not task.project.is_view(recorded.asset)
-    if is_input:
-        step.read_input(ProjectStoreInput(recorded.asset, lambda _: (content, UNREAD)), "")
-    return False
+def _report_verified_read(step: StepLifecycle, asset: str, content: MeasuredVersion) -> None:
+    step.read_input(ProjectStoreInput(asset, lambda _: (content, UNREAD)), "")
+
+
+def _build_changed_input_refusal(recorded: InputRelation) -> StepRefused:
+    gap = "the node was restored" if "restore" in recorded.gaps else "a build of it did not finish"
+    text = f"{recorded.asset} differs from its latest record, and {gap} after that record. Rebuild it."
+    return build_refusal(CodedReason("content_changed", message=text))
 
 
 def _has_lost_rows(task: DbtTask, recorded: InputRelation) -> bool:

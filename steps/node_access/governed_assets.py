@@ -48,6 +48,7 @@ class GovernedAssets:
         signed: the node-signed name patterns of the assets that are in audit mode. `None` if an older version of Comity
             wrote the list.
         exact: the names of this member's assets whose first matching policy entry has no wildcard.
+        has_relations_file: whether the node keeps a file of protected dbt relations, as it does from Comity 0.7.0.
     """
 
     member: str
@@ -56,6 +57,7 @@ class GovernedAssets:
     observed: AuditModePatterns = field(default_factory=AuditModePatterns)
     signed: tuple[str, ...] | None = None
     exact: frozenset[str] = frozenset()
+    has_relations_file: bool = False
 
     def is_any_enforced(self, assets: Iterable[str]) -> bool:
         """Check whether a policy is enforced for any of the assets. This member's own assets need no member prefix."""

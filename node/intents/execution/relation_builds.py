@@ -5,25 +5,21 @@ The protected relations are also copied to a file, for `steps/dbt/offline_relati
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
-import structlog
 
-from comity.node.client.relation_schemas import RelationWrite
+from comity.node.client.relation_schemas import RELATIONS_HEADER, RelationWrite
 from comity.node.client.stored_data_schemas import RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.versions import get_version_record
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import append_to_file, translate_os_errors, write_file
+from comity.node.node_dir.outage_files import invalidate_on_error
+from comity.node.node_dir.private_files import append_to_file, write_file
 from comity.node.store.state_rows import RelationRow, VersionRelationRow
-from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
-
-log = structlog.get_logger("comity.node")
 
 
 def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, build: RelationBuild) -> None:
@@ -49,27 +45,21 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
             store.save(row)
             if is_default and _encode_protected_write(row) != _encode_protected_write(previous):
                 lines += _encode_write(row.asset, stored)
-    if lines:
-        with _log_write_errors():
-            append_to_file(home.protected_relations, lines)
+        if lines:
+            # Append before the commit, so that a crash can't leave the file behind the store.
+            with invalidate_on_error(home.protected_relations):
+                append_to_file(home.protected_relations, lines)
 
 
 def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
     """Recreate the file of protected relations from the store, without the lines that later builds have replaced."""
     rows = core.coalitions.first.store.find_all(RelationRow, get_default_environment(core))
-    content, path = b"".join(map(_encode_protected_write, rows)), home.protected_relations
-    with _log_write_errors(), translate_os_errors(path, "read"):
-        if content != (path.read_bytes() if path.exists() else b""):
-            write_file(path, content)
-
-
-@contextmanager
-def _log_write_errors() -> Generator[None, None, None]:
-    """Keep a failed write from failing a request whose record is already signed. The next refresh retries it."""
-    try:
-        yield
-    except ConfigError as exc:
-        log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  # the message has the cause
+    content, path = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows)), home.protected_relations
+    with suppress(OSError):
+        if content == path.read_bytes():
+            return
+    with invalidate_on_error(path):
+        write_file(path, content)
 
 
 def _encode_protected_write(row: RelationRow | None) -> bytes:

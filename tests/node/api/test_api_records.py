@@ -171,6 +171,7 @@ async def test_node_writes_governed_patterns_file_for_local_programs(house: InPr
     said = json.loads(house.home.governed.read_text())
     assert said == {
         "exact": ["guarded", "patients", "pooled", "released", "survival"],
+        "has_relations_file": True,
         "member": NORTH,
         "patterns": sorted(rule.pattern for rule in build_policy_body().assets),
         "namespaces": [NORTH],

@@ -1,21 +1,20 @@
 """Tests `comity dbt`, and the commands around it, in a plain DuckDB project with a real node."""
 
 import json
-import shutil
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import dagster as dg
-import duckdb
 import pytest
+from structlog.testing import capture_logs
 
-from agents import create_agent, create_officer, create_query_member
+from agents import create_agent, create_officer
 from comity.dagster_bridge import govern
-from comity.node.client import ReadRequest
-from comity.node.node_dir.config import read_config, write_config
+from comity.node.intents.execution import relation_builds
+from comity.protocol.errors import ConfigError
 from dbt_commands import DbtCommand, read_report_statuses
-from dbt_locations import build_dbt_definitions, use_forked_dbt
+from dbt_locations import build_dbt_definitions
+from dbt_shop import MASKED, POLICY, select
 from ports import find_free_ports
 from study_coalitions import (
     APPROVED,
@@ -28,7 +27,6 @@ from study_coalitions import (
     build_policy_toml,
     create_approver,
     restore_node,
-    run_study_harness,
 )
 
 pytestmark = [
@@ -36,59 +34,10 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 
-EXAMPLE = Path(__file__).parents[3] / "examples/dbt-command"
-MASKED = 'outgoing\nkeep = ["id", "region"]\nmask = { email = "hidden" }'
-POLICY = build_policy_toml({"*/repeat_buyers": MASKED, "*/**": "internal"})
 UNIT_TEST = """unit_tests:
   - {name: is_empty, model: reader, given: [{input: "ref('history')", rows: []}], expect: {rows: []}}
 """
 MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
-
-
-def select(parent, **config):
-    return f"{{{{ config({config!r}) }}}} " * bool(config) + f"select * from {{{{ ref('{parent}') }}}}"
-
-
-class Shop:
-    """A copy of the example project, and a node."""
-
-    def __init__(self, harness):
-        self.harness, self.folder = harness, shutil.copytree(EXAMPLE, harness.place / "shop")
-        self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
-
-    def start(self, rules="", policy=POLICY, **settings):
-        file = self.node.home / "node.toml"
-        write_config(file, replace(read_config(file), **settings), replace=True)
-        self.harness.create_coalition("home", [self.node], policy, rules)
-
-    def write(self, folder="models", **queries):
-        (self.folder / folder).mkdir(exist_ok=True)
-        for name, sql in queries.items():
-            (self.folder / folder / f"{name}.sql").write_text(sql)
-
-    def dbt(self, *arguments, **variables):
-        return DbtCommand(self.folder, *arguments, COMITY_HOME=str(self.node.home), **variables)
-
-    def query(self, sql, file="shop"):
-        with duckdb.connect(self.folder / f"{file}.duckdb") as database:
-            return sorted(database.execute(sql).fetchall())
-
-    def is_readable(self, asset):
-        version = self.node.get_latest_version(asset)
-        return self.node.bridge.verify_input(
-            ReadRequest("", asset, version["digest"], version["size"])
-        ).admitted
-
-    def inspect(self, status=0):
-        report = self.node.comity("inspect", "*", "--dbt", self.folder, status=status)
-        return {entry["asset"]: entry["status"] for entry in report["assets"]}
-
-
-@pytest.fixture
-def shop(monkeypatch):
-    use_forked_dbt(monkeypatch)
-    with run_study_harness() as harness:
-        yield Shop(harness)
 
 
 def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
@@ -180,7 +129,8 @@ def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
     assert list_causes(COMITY_PREVIEW="pr-1") == ["node_not_running"]
     shop.dbt("seed").expect(0, customers="success")
     file = node.home / "protected-relations.jsonl"
-    file.write_bytes((content := file.read_bytes())[:-9])
+    content = file.read_bytes()
+    file.unlink()
     assert list_causes() == ["config_wrong"]
     assert shop.query("from feed") == [(1, "hidden")]
     shop.harness.start(node)
@@ -192,14 +142,35 @@ def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
     shop.dbt("run", "-s", "renamed").expect(0, renamed="success")
 
 
-def test_table_of_an_unfinished_build_cannot_be_read(shop):
+def test_protection_that_the_node_failed_to_write_is_not_lost_in_an_outage(shop, monkeypatch):
+    def fail(*_):
+        raise ConfigError("No space left on device")
+
+    shop.start(policy=build_policy_toml({"*/feed": MASKED}))
+    monkeypatch.setattr(relation_builds, "append_to_file", fail)
+    monkeypatch.setattr(relation_builds, "write_file", fail)
+    shop.write(feed="{{ config(alias='feed') }} select 1 as id, 'a@example.org' as email")
+    with capture_logs() as logs:
+        shop.dbt("run", "-s", "feed").expect(0)
+        shop.node.stop()
+    assert "governed_not_written" in {entry["event"] for entry in logs}
+    (shop.folder / "models/feed.sql").rename(shop.folder / "models/renamed.sql")
+
+    shop.dbt("run", "-s", "renamed").expect(1, renamed="error")
+    assert shop.query("from feed") == [(1, "hidden")]
+
+
+@pytest.mark.parametrize("kind", ["table", "view"])
+def test_relation_of_an_unfinished_build_cannot_be_read(shop, kind):
     shop.start()
     shop.write(
-        staged=select("customers"), viewed=select("staged", materialized="view"), reader=select("viewed")
+        staged=select("customers", materialized=kind),
+        viewed=select("staged", materialized="view"),
+        reader=select("viewed"),
     )
     shop.dbt("build").expect(0)
     hook = {"sql": "select absent", "transaction": False}
-    shop.write(staged=select("customers", post_hook=hook) + " limit 1")
+    shop.write(staged=select("customers", materialized=kind, post_hook=hook) + " limit 1")
     shop.dbt("run", "-s", "staged").expect(1, staged="error")
 
     run = shop.dbt("--json", "run", "-s", "reader").expect(1)
@@ -287,7 +258,7 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     node = shop.node
     shop.start()
     shop.write(history=select("customers", materialized="incremental"), reader=select("history"))
-    shop.write(live="{{ config(materialized='view') }} select random() as value", mart=select("live"))
+    shop.write(live=select("customers", materialized="view"), mart=select("live"))
     (shop.folder / "models/unit.yml").write_text(UNIT_TEST)
     node.stop()
     stopped = shop.dbt("--json", "build").expect(1, customers="error", repeat_buyers="skipped")
@@ -298,10 +269,13 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
 
     backup = back_up_node(node)
     shop.query("insert into history select * replace (email as region) from customers")
+    shop.query("create or replace view live as select * replace (email as region) from customers")
     restore_node(shop.harness, node, backup)
     node.comity("node", "restore", "--confirm")
     shop.dbt("build", "-s", "reader").expect(1, reader="error", is_empty="skipped")
-    shop.dbt("run", "--exclude", "live").expect(1, mart="success", history="error", reader="skipped")
+    refused = shop.dbt("--json", "run", "-s", "mart").expect(1)
+    assert refused.report["models"]["mart"]["causes"] == ["content_changed"]
+    shop.dbt("run").expect(1, repeat_buyers="success", mart="success", history="error", reader="skipped")
     shop.dbt("run", "--full-refresh").expect(0, history="success", reader="success")
 
 

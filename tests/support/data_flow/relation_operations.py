@@ -43,6 +43,16 @@ class RelationOperations(Operations):
             self.oracle.expect(run.success, "plain work fails", EXPORT, extract_failure_messages(run.said))
         self.done[f"build target {how}"] += 1
 
+    def rename_during_outage(self):
+        """Build the export under another name while the node is down and its file of protected relations is lost."""
+        # Audit mode lets the model run without the node.
+        self.at.comity("audit-mode", "start", f"*/{VERSIONED}")
+        self.at.stop("clinic")
+        (self.place / "clinic/protected-relations.jsonl").unlink()
+        self.build_target("prod", "as a version")
+        self.at.start("clinic")
+        self.at.comity("audit-mode", "end", f"*/{VERSIONED}")
+
     def upload_target(self):
         """Run the step that sends production's table."""
         self._write_project(is_versioned=False)

@@ -162,9 +162,10 @@ _WITH_PARTNER = [
         "`comity dbt` protects the same tables",
         [
             ("without_dagster", "build_target", "prod", "as a version"),
+            ("without_dagster", "rename_during_outage"),
             ("without_dagster", "make", "dbt_view"),
         ],
-        ("build_target without Dagster", "make without Dagster"),
+        ("build_target without Dagster", "rename_during_outage without Dagster", "make without Dagster"),
     ),
 ]
 FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}

@@ -1,0 +1,59 @@
+"""Provides a copy of the plain dbt example project, with a real node."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import duckdb
+
+from agents import create_query_member
+from comity.node.client import ReadRequest
+from comity.node.node_dir.config import read_config, write_config
+from dbt_commands import DbtCommand
+from study_coalitions import (
+    NORTH,
+    build_policy_toml,
+)
+
+EXAMPLE = Path(__file__).parents[2] / "examples/dbt-command"
+MASKED = 'outgoing\nkeep = ["id", "region"]\nmask = { email = "hidden" }'
+POLICY = build_policy_toml({"*/repeat_buyers": MASKED, "*/**": "internal"})
+
+
+def select(parent, **config):
+    return f"{{{{ config({config!r}) }}}} " * bool(config) + f"select * from {{{{ ref('{parent}') }}}}"
+
+
+class Shop:
+    """A copy of the example project, and a node."""
+
+    def __init__(self, harness):
+        self.harness, self.folder = harness, shutil.copytree(EXAMPLE, harness.place / "shop")
+        self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
+
+    def start(self, rules="", policy=POLICY, **settings):
+        file = self.node.home / "node.toml"
+        write_config(file, replace(read_config(file), **settings), replace=True)
+        self.harness.create_coalition("home", [self.node], policy, rules)
+
+    def write(self, folder="models", **queries):
+        (self.folder / folder).mkdir(exist_ok=True)
+        for name, sql in queries.items():
+            (self.folder / folder / f"{name}.sql").write_text(sql)
+
+    def dbt(self, *arguments, **variables):
+        return DbtCommand(self.folder, *arguments, COMITY_HOME=str(self.node.home), **variables)
+
+    def query(self, sql, file="shop"):
+        with duckdb.connect(self.folder / f"{file}.duckdb") as database:
+            return sorted(database.execute(sql).fetchall())
+
+    def is_readable(self, asset):
+        version = self.node.get_latest_version(asset)
+        return self.node.bridge.verify_input(
+            ReadRequest("", asset, version["digest"], version["size"])
+        ).admitted
+
+    def inspect(self, status=0):
+        report = self.node.comity("inspect", "*", "--dbt", self.folder, status=status)
+        return {entry["asset"]: entry["status"] for entry in report["assets"]}
