@@ -96,6 +96,9 @@ class EnginePartition(StoredPartition):
                     "",
                 )
 
+    def has_changed_since_opened(self, record: LatestRecord) -> bool:
+        return not self.open(self.table, self.partition, record, avoids_charges=False).matches(record)
+
     def _iter_table_names(self) -> Iterator[str]:
         return (key.path[-1] for key in self.table.definitions.resolve_asset_graph().get_all_asset_keys())
 

@@ -35,6 +35,8 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 LOCK_WAIT_S: Final = 15.0
 """How long one process waits in total for other programs, such as parallel steps, to close a DuckDB file."""
 _CONNECTION_NAME: Final = "comity_inspection"
+_STORED_ROWS: Final = ("table", "incremental", "seed", "snapshot", "external")
+"""The materializations whose rows must match their record, even if someone has replaced the table with a view."""
 
 
 def serve_table_requests(adapter: Any, manifest: Any) -> None:
@@ -131,7 +133,8 @@ class _TableInspector:
             if request.action == "find_values":
                 return TableResponse(columns=rows.list_non_empty_columns(request.columns))
             return TableResponse(
-                is_table=model.get_relation().type == "table",
+                is_table=model.get_relation().type == "table"
+                or model.node.config.materialized in _STORED_ROWS,
                 is_metered=model.is_metered,
                 columns=list(rows.names),
                 bookkeeping_columns=[

@@ -38,7 +38,7 @@ class TableResponse:
     Attributes:
         error: Why the table couldn't be read, or an empty string.
         is_missing: Whether that is because it doesn't exist.
-        is_table: Whether the relation's rows change only when something writes to it, unlike those of a view.
+        is_table: Whether the relation's rows should change only when something writes to it, unlike those of a view.
         is_metered: Whether the warehouse may bill for reading the rows.
         bookkeeping_columns: Those of the `columns` that dbt adds by itself.
         problem: How the rows violate the permit, or why they can't prove it.

@@ -49,7 +49,11 @@ class LiveTable:
     @cached_property
     def content(self) -> MeasuredVersion:
         """The table's digest, computed as after a build."""
-        result = self._query(replace(self._request, action="hash")).content
+        return self.rehash()
+
+    def rehash(self) -> MeasuredVersion:
+        """Compute the table's current digest, even if it has been computed before."""
+        result = self._query(replace(self._request, action="hash"), is_cached=False).content
         return result.get_content("") if result else UNBOUND
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
@@ -67,8 +71,9 @@ class LiveTable:
             )
         return response
 
-    def _query(self, request: TableRequest) -> TableResponse:
-        if (key := msgspec.json.encode(request)) not in self._responses:
+    def _query(self, request: TableRequest, *, is_cached: bool = True) -> TableResponse:
+        previous = self._responses.get(key := msgspec.json.encode(request))
+        if previous is None or not (is_cached or previous.error):
             self._responses[key] = self._send(request)
         if error := self._responses[key].error:
             raise EngineFailedError(error)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -27,6 +27,8 @@ from comity.steps.stored_data.inspection import inspect_project
 from comity.steps.stored_data.partitions import StoredPartition
 from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, SelectionOptions, StoredProject
 
+_SOURCE_REASON: Final = "Comity doesn't read the tables of dbt sources."
+
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
     with ExitStack() as stack:
@@ -35,7 +37,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
 
 def inspect(values: Mapping[str, Any], say: Callable[[str], None]) -> InspectionReport:
     with ExitStack() as stack:
-        return inspect_project(_StoredDbtProject(msgspec.convert(values, SelectionOptions), stack), say)
+        return inspect_project(_InspectedDbtProject(msgspec.convert(values, SelectionOptions), stack), say)
 
 
 class _StoredDbtProject(StoredProject):
@@ -76,9 +78,10 @@ class _StoredDbtProject(StoredProject):
         names = [
             name
             for name in project.ids
-            if fnmatchcase(unescape_asset_names(name), pattern) or name == pattern
+            if name == pattern
+            or fnmatchcase(unescape_asset_names(name), pattern)
+            or (name in project.models and fnmatchcase(project.get_node(name)["name"], pattern))
         ]
-        names = names or [name for name in project.models if project.get_node(name)["name"] == pattern]
         if not names:
             raise ConfigError(
                 f"No asset matches {term!r}. Pass comma-separated names, which may contain *, or start with + to"
@@ -88,13 +91,17 @@ class _StoredDbtProject(StoredProject):
 
     def open_partition(self, selected: SelectedPartition, *, is_inspection: bool) -> StoredPartition:
         if selected.asset.is_external:
-            return StoredPartition(unreadable_reason="Comity doesn't read the tables of dbt sources.")
+            return StoredPartition(unreadable_reason=_SOURCE_REASON)
         try:
-            return self.dbt.open_partition(
+            stored = self.dbt.open_partition(
                 selected.asset.name, "", selected.record, is_inspection=is_inspection
             )
         except FileMissingError as exc:
             raise FileMissingError(f"{exc} To use another target, pass --target.") from exc
+        if not stored.is_readable:
+            # Without an event log, nothing else shows that the model has ever been built.
+            raise ConfigError(stored.unreadable_reason)
+        return stored
 
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         columns = self._project.read_columns(name)
@@ -105,3 +112,16 @@ class _StoredDbtProject(StoredProject):
 
     def has_reader(self, name: str) -> bool:
         return name in self._project.models and name in self._project.read_assets
+
+
+class _InspectedDbtProject(_StoredDbtProject):
+    """Skips the sources, so that the node keeps the inspection results of the projects that write them."""
+
+    def select_assets(self, skipped: list[SkippedAsset]) -> list[SelectedAsset]:
+        assets = super().select_assets(skipped)
+        skipped += [
+            SkippedAsset(asset=asset.display_name, partitions=0, why=_SOURCE_REASON)
+            for asset in assets
+            if asset.is_external
+        ]
+        return [asset for asset in assets if not asset.is_external]

@@ -31,7 +31,7 @@ from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, format_reasons, request_decision
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
-from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
+from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion
 from comity.steps.stored_data.project import (
     PARTNER_REASON,
     SelectedAsset,
@@ -124,7 +124,9 @@ class _Adoption:
             for selected, candidate, plan in zip(partitions, candidates, first_plans, strict=True)
             if plan.action != "current"
         ]
-        self.report["known"] = len(partitions) - len(stale)
+        for selected, plan in zip(partitions, first_plans, strict=True):
+            if plan.action == "current":
+                self._report_current(selected)
         upstream = add_upstream_classes(project, [selected for selected, _ in stale])
         changed = {selected.asset.name for selected, _ in stale if selected not in self.unchanged}
         untraced = sorted(name for name, traced in upstream.items() if traced.is_untraced)
@@ -141,6 +143,16 @@ class _Adoption:
         derived = {selected.asset.name for selected in (*plain, *filtered) if selected.asset.name in sources}
         self.report["downstream_of_classified"] = sorted(derived & changed)
         return plain, filtered
+
+    def _report_current(self, selected: SelectedPartition) -> None:
+        """Count a partition as already recorded, unless its record describes another table."""
+        with selected.catch_read_errors():
+            if difference := selected.stored.explain_other_table():
+                selected.problem = f"{difference} Materialize the asset into it."
+        if selected.problem:
+            self.skip(selected, selected.problem)
+        else:
+            self.report["known"] += 1
 
     def _describe_candidate(self, selected: SelectedPartition) -> AdoptionCandidate:
         asset, stored, record = selected.asset, selected.stored, selected.record
@@ -219,16 +231,11 @@ class _Adoption:
         Raises:
             _NotAdoptableError: if the rows don't prove the permit, or if the record would lose its hash or need one.
         """
-        output, subject = (
-            _require_permitted(lifecycle, selected),
-            selected.asset.subject,
-        )
+        output = _require_permitted(lifecycle, selected)
         content = None
         with selected.catch_read_errors():
             try:
-                if selected not in self.unchanged:
-                    require_restrictions_kept(selected.record.restrictions, output)
-                content = selected.stored.measure_for_adoption(lifecycle, output, subject)
+                content = self._measure_rows(lifecycle, selected, output)
             except UnwritableError as exc:
                 # Omit the error's own advice, which is for a step that writes the table.
                 fix = (
@@ -250,6 +257,19 @@ class _Adoption:
             raise _NotAdoptableError(
                 "Comity cannot find the asset's data. Specify its location in the `comity/data` metadata."
             )
+        return content
+
+    def _measure_rows(
+        self, lifecycle: StepLifecycle, selected: SelectedPartition, output: PermittedOutput
+    ) -> MeasuredVersion:
+        """Check and hash a partition. Only the rows of its latest record inherit that record's restrictions."""
+        stored, record, was_unchanged = selected.stored, selected.record, selected in self.unchanged
+        if not was_unchanged:
+            require_restrictions_kept(record.restrictions, output)
+        content = stored.measure_for_adoption(lifecycle, output, selected.asset.subject)
+        # The two digests may also differ because they were computed in different ways.
+        if was_unchanged and content.digest != record.digest and stored.has_changed_since_opened(record):
+            raise FileError("The data changed during the adoption. Adopt it again.")
         return content
 
     def _find_violation(self, selected: SelectedPartition, output: PermittedOutput) -> str:

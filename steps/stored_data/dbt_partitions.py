@@ -9,7 +9,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.adoption_schemas import LatestRecord
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
-from comity.node.client.stored_data_schemas import PartitionName
+from comity.node.client.stored_data_schemas import PartitionName, Relation
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.live_tables import LiveTable, LiveTables, ModelAsset
 from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
@@ -72,6 +72,9 @@ class DbtPartition(StoredPartition):
         ):
             self.content = self.table.content
 
+    def has_changed_since_opened(self, record: LatestRecord) -> bool:
+        return self.table.rehash().digest != record.digest
+
     def check(self, permitted: PermittedOutput) -> MeasuredVersion:
         for table in filter(None, (self.other, self.table)):
             self.unchecked = table.check(permitted).unchecked
@@ -93,16 +96,49 @@ class DbtPartition(StoredPartition):
         self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
     ) -> MeasuredVersion:
         del lifecycle
-        relation = self.table.relation
-        if cause := self.rules.find_target_problem(relation.target) or self.rules.find_lost_protection(
-            self.asset.name, self.asset.id, relation, permitted
-        ):
-            raise ConfigError(cause.message)
+        _require_adoptable(self.rules, self.asset, self.table.relation, permitted)
         require_no_pseudonyms(self.columns, permitted)
         response = self.table.check(permitted, should_measure=True)
         self.unchecked = response.unchecked
         content = response.content.get_content(permitted.partition) if response.content else UNBOUND
         return replace(content, subjects=self.collect_subjects(subject)) if subject else content
+
+
+@dataclass(kw_only=True)
+class UnreadableDbtPartition(StoredPartition):
+    """A dbt model on a machine without warehouse credentials. If unrestricted, it can be adopted without a hash."""
+
+    asset: ModelAsset
+    relation: Relation
+    rules: RelationRules
+
+    @property
+    def is_readable(self) -> bool:
+        return False
+
+    def measure_for_adoption(
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
+    ) -> MeasuredVersion:
+        _require_adoptable(self.rules, self.asset, self.relation, permitted)
+        return super().measure_for_adoption(lifecycle, permitted, subject)
+
+
+def _require_adoptable(
+    rules: RelationRules, asset: ModelAsset, relation: Relation, permitted: PermittedOutput
+) -> None:
+    if cause := rules.find_target_problem(relation.target) or rules.find_lost_protection(
+        asset.name, asset.id, relation, permitted
+    ):
+        raise ConfigError(cause.message)
+
+
+def _explain_dropped_table(tables: Sequence[LiveTable], recorded: InputRelation) -> str:
+    """Return the error for the first of a model's tables that has a record but no longer exists, or `""`."""
+    for table in tables:
+        has_record = not recorded.is_elsewhere(table.relation) or recorded.find_earlier_build(table.relation)
+        if has_record and table.description.is_missing:
+            return table.description.error
+    return ""
 
 
 class StoredDbtModels:
@@ -138,14 +174,16 @@ class StoredDbtModels:
         if own.description.error and not own.description.is_missing:
             if is_inspection:
                 raise ConfigError(own.description.error)
-            # An unrestricted model can be adopted without a hash on a machine that has no warehouse credentials.
-            return StoredPartition(unreadable_reason=own.description.error)
+            return UnreadableDbtPartition(
+                asset=asset, relation=own.relation, rules=self._rules, unreadable_reason=own.description.error
+            )
         if not readable:
             raise FileMissingError(own.description.error)
         stored = DbtPartition(asset=asset, table=readable[-1], rules=self._rules, recorded=recorded)
-        if is_inspection and recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
+        if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
             stored.other = own
         if is_inspection:
+            stored.unreadable_reason = _explain_dropped_table(tables, recorded) if recorded else ""
             stored.deferred_digest = "" if stored.table is stored.other else record.digest
             if not stored.table.description.is_metered:
                 stored.hash_if_deferred()

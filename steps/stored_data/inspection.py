@@ -213,10 +213,12 @@ def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus,
         return "changed", "The stored data has no record."
     if difference := stored.explain_other_table():
         return "changed", difference
+    if stored.unreadable_reason:
+        return "unreadable", stored.unreadable_reason
     if stored.matches(record):
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
-        return "unreadable", stored.unreadable_reason or _NO_LOCATION
+        return "unreadable", _NO_LOCATION
     difference = _describe_column_changes(*stored.list_column_changes(record))
     if stored.is_comparable(record):
         if stored.content.digest == record.rolled_back_digest:

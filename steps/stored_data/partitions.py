@@ -40,7 +40,7 @@ class StoredPartition:
 
     Attributes:
         content: The data's digest, computed as for its record where possible.
-        unreadable_reason: Why Comity can't open the data, if it knows the data's location.
+        unreadable_reason: Why Comity can't open the data, or one of its recorded tables, if it knows the location.
     """
 
     keeps_rows: ClassVar[bool] = False
@@ -111,6 +111,11 @@ class StoredPartition:
 
     def hash_if_deferred(self) -> None:
         """Hash a table whose scan was put off because its warehouse bills for it."""
+
+    def has_changed_since_opened(self, record: LatestRecord) -> bool:
+        """Hash data that matched `record` again, if its store doesn't check the same rows that it first hashed."""
+        del record
+        return False
 
     def needs_filter_lists(self, permitted: PermittedOutput) -> bool:
         """Check whether `measure_for_adoption` needs values that the node provides only when the work starts."""

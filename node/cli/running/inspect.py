@@ -61,7 +61,16 @@ def inspect(
     report: InspectionReport = run_entry_point(
         "inspect", {**project, "home": home, "select": select, "purpose": purpose}
     )
-    print_output(report, at.as_json, lambda out: _print_inspection_report(out, report))
+    given = {
+        "file": file,
+        "module": module,
+        "dbt": dbt,
+        "target": target,
+        "vars": variables,
+        "purpose": purpose,
+    }
+    options = "".join(f" --{name} {quote_for_shell(str(value))}" for name, value in given.items() if value)
+    print_output(report, at.as_json, lambda out: _print_inspection_report(out, report, options))
     if any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"]):
         raise typer.Exit(NEGATIVE)
 
@@ -71,7 +80,7 @@ def _format_details(entry: InspectedAsset) -> str:
     return escape_inline(f"{entry['reason']} {unchecked}".strip())
 
 
-def _print_inspection_report(out: Console, report: InspectionReport) -> None:
+def _print_inspection_report(out: Console, report: InspectionReport, options: str) -> None:
     rows = [
         (
             escape_inline(entry["asset"]),
@@ -93,4 +102,4 @@ def _print_inspection_report(out: Console, report: InspectionReport) -> None:
             "Materialize each changed asset again or, if the change was intended, end"
             " any audit mode and record it with:"
         )
-        out.print(f"  comity adopt {quote_for_shell(','.join(changed))}")
+        out.print(f"  comity adopt {quote_for_shell(','.join(changed))}{options}")
