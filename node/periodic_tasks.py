@@ -119,9 +119,10 @@ class PeriodicTasks:
         except ConfigError as exc:
             # The transport keeps its previous peers.
             log.warning("peers_unusable", detail=str(exc))
+        # This file comes first, because a failure to write the others can stop the node, and steps then rely on it.
+        await self.service.call(lambda: sync_audit_mode(self.core, build_governed_file(self.core)))
         await self.service.call(update_covered_assets_file, self.core)
         await self.service.call(refresh_relations_file, self.core, self.directory.home)
-        await self.service.call(lambda: sync_audit_mode(self.core, build_governed_file(self.core)))
         await self.service.call(record_audit_mode_heartbeat, self.core)
         await self._write_coalition_files()
 

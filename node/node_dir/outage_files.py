@@ -9,6 +9,7 @@ from pathlib import Path
 
 import structlog
 
+from comity.node.node_dir.private_files import OWNER_ONLY
 from comity.protocol.errors import ConfigError, StoreError
 
 log = structlog.get_logger("comity.node")
@@ -16,7 +17,7 @@ log = structlog.get_logger("comity.node")
 
 @contextmanager
 def invalidate_on_error(path: Path) -> Generator[None, None, None]:
-    """Empty or remove a file if updating it fails, so that steps reject it until the next refresh recreates it.
+    """Empty a file if updating it fails, so that steps reject it until the next refresh recreates it.
 
     Raises:
         `StoreError`: if that fails too.
@@ -27,14 +28,15 @@ def invalidate_on_error(path: Path) -> Generator[None, None, None]:
         log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  # the message has the cause
         try:
             if path.is_file():
-                _invalidate_file(path)
+                _empty_file(path)
         except OSError:
             raise StoreError(str(exc)) from exc
 
 
-def _invalidate_file(path: Path) -> None:
+def _empty_file(path: Path) -> None:
     try:
         # This works even if the disk is full or the directory isn't writable.
         os.truncate(path, 0)
     except OSError:
         path.unlink()
+        path.touch(OWNER_ONLY)

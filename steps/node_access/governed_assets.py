@@ -115,6 +115,8 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
         return GovernedAssets("", [ALL_ASSETS_PATTERN], observed=observed) if is_new_node else None
     except OSError as exc:
         raise ConfigError(f"Cannot read {path}: {exc.strerror}") from exc
+    if not data:
+        raise ConfigError(f"{path} is empty. Check that its disk has free space, and restart the node.")
     if len(data) > BYTES_MAX:
         raise ConfigError(f"{path} exceeds the limit of {BYTES_MAX} bytes.")
     try:

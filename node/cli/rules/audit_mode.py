@@ -116,10 +116,11 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
     ]
     # Another command may have changed the setting in the meantime. A node that runs an earlier release doesn't sign the
     # setting.
-    if "signed" in governed_file and tuple(governed_file["signed"]) not in (
+    is_unsigned = "signed" in governed_file and tuple(governed_file["signed"]) not in (
         setting.patterns,
         read_audit_mode_patterns(home.path).patterns,
-    ):
+    )
+    if is_unsigned or (problem and not governed_file):
         problem = (
             problem
             or "the node's disk was reverted to an earlier state, or a coalition is unavailable or is"
