@@ -6,11 +6,13 @@ from collections.abc import Iterable, Iterator
 from typing import Final, cast
 
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.stopped_steps import list_permit_stops
 from comity.node.derived_state.versions import (
     Version,
     list_intent_execution_records,
 )
-from comity.protocol.bodies.execution import Intent, Start
+from comity.protocol.bodies.execution import Intent, Permit, Start
+from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.serialization.verified import VerifiedRecord
 
 LATER_INTENTS_MAX: Final = 16
@@ -55,4 +57,15 @@ def iter_unfinished_starts(
                 started += [cast("VerifiedRecord[Start]", record)] if record.body.covers(partition) else []
             elif record.body.partition == partition:
                 finished.add(record.body.start)
-        yield from (start for start in started if start.id not in finished)
+        unfinished = [start for start in started if start.id not in finished]
+        # A report of a skipped model doesn't say which attempt it is about.
+        if unfinished and (len(started) > 1 or not _was_skipped(core, intent.body, started[0].body)):
+            yield from unfinished
+
+
+def _was_skipped(core: CoalitionCore, intent: Intent, start: Start) -> bool:
+    """Check whether a step has reported that dbt didn't try to build the model that it started."""
+    permit = core.record_set.get(start.permit, Permit)
+    outputs = {index for index, group in enumerate(intent.classes) if group.asset == start.asset}
+    stops = [stop for stop in list_permit_stops(core, permit) if stop.outputs & outputs] if permit else []
+    return bool(stops) and all(MODEL_SKIPPED in stop.causes for stop in stops)

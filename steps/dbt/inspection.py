@@ -35,7 +35,8 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 LOCK_WAIT_S: Final = 15.0
 """How long one process waits in total for other programs, such as parallel steps, to close a DuckDB file."""
 _CONNECTION_NAME: Final = "comity_inspection"
-_STORED_ROWS: Final = ("table", "incremental", "seed", "snapshot", "external")
+_TABLES: Final = ("table", "incremental", "seed", "snapshot")
+_STORED_ROWS: Final = (*_TABLES, "external")
 """The materializations whose rows must match their record, even if someone has replaced the table with a view."""
 
 
@@ -168,6 +169,10 @@ class _TableInspector:
         response = TableResponse(unchecked=["the PII scan"] if is_scan_skipped else [])
         if not should_measure:
             return response
+        if model.node.config.materialized in _TABLES and model.get_relation().type == "view":
+            raise build_unwritable_error(
+                NOT_ENFORCEABLE, "It is a view, but its model is configured as a table."
+            )
         should_hash = scans.can_hash and not permitted.partition
         content = measure_model(
             model, rows, permitted, is_restricted=bool(permitted.obligations), should_hash=should_hash

@@ -75,11 +75,11 @@ class _StoredDbtProject(StoredProject):
     def _match(self, term: str) -> list[str]:
         """Return the assets that match an asset name, a model name, or a pattern. `+` adds their upstream assets."""
         project, pattern = self._project, term.removeprefix("+")
-        names = [
+        exact = [name for name in project.ids if pattern in (name, unescape_asset_names(name))]
+        names = exact or [
             name
             for name in project.ids
-            if name == pattern
-            or fnmatchcase(unescape_asset_names(name), pattern)
+            if fnmatchcase(unescape_asset_names(name), pattern)
             or (name in project.models and fnmatchcase(project.get_node(name)["name"], pattern))
         ]
         if not names:

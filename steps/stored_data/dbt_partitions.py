@@ -119,6 +119,10 @@ class UnreadableDbtPartition(StoredPartition):
     def measure_for_adoption(
         self, lifecycle: StepLifecycle, permitted: PermittedOutput, subject: str
     ) -> MeasuredVersion:
+        if not self.relation.target and self.rules.find_target_problem(""):
+            raise ConfigError(
+                f"Cannot check its dbt target against production_targets. {self.unreadable_reason}"
+            )
         _require_adoptable(self.rules, self.asset, self.relation, permitted)
         return super().measure_for_adoption(lifecycle, permitted, subject)
 
@@ -183,7 +187,9 @@ class StoredDbtModels:
         if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
             stored.other = own
         if is_inspection:
-            stored.unreadable_reason = _explain_dropped_table(tables, recorded) if recorded else ""
+            # When a table is renamed, its older partitions keep the records that name the old table.
+            expected = [own] if partition else tables
+            stored.unreadable_reason = _explain_dropped_table(expected, recorded) if recorded else ""
             stored.deferred_digest = "" if stored.table is stored.other else record.digest
             if not stored.table.description.is_metered:
                 stored.hash_if_deferred()

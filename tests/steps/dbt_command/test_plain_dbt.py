@@ -177,6 +177,18 @@ def test_relation_of_an_unfinished_build_cannot_be_read(shop, kind):
     assert run.report["models"]["reader"]["causes"] == ["content_changed"]
 
 
+def test_skipped_view_stays_readable(shop):
+    shop.start()
+    shop.write(
+        staged="select {{ env_var('VALUE', '1') }} as id",
+        live="{{ config(materialized='view') }} select random() as value from {{ ref('staged') }}",
+        mart=select("live"),
+    )
+    shop.dbt("run", "-s", "staged+").expect(0)
+    shop.dbt("run", "-s", "staged+", VALUE="absent").expect(1, staged="error", live="skipped")
+    shop.dbt("run", "-s", "mart").expect(0, mart="success")
+
+
 def test_pass_does_not_clear_the_failure_of_a_test_with_the_same_name(shop):
     shop.start()
     shop.write(

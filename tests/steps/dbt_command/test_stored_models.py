@@ -36,6 +36,8 @@ def test_inspection_finds_view_in_place_of_table_and_suggests_the_same_target(sh
     assert shlex.split(output.partition("comity adopt")[2])[:5] == ["exports/partner_feed", *options]
     report = shop.node.comity("inspect", "partner_*", *options, status=1)
     assert list_assets(report, "left_out") == ["raw/events"]
+    report = shop.node.comity("adopt", "exports/partner_feed", *options)
+    assert "exports/partner_feed" in list_assets(report, "left_out")
 
 
 def test_record_of_one_target_does_not_stand_in_for_another(shop):
