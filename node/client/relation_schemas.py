@@ -22,7 +22,9 @@ class RelationsRequest:
     """The assets that dbt may build, named as in a step's request. None if the step doesn't run dbt."""
     inputs: list[PartitionName] = field(default_factory=list[PartitionName])
     intent: str = ""
-    """The step's intent. A worker can look up its inputs even if the worker's token doesn't cover them."""
+    """The step's intent. A worker can look up its inputs, and the sources of the views among them, even if the worker's
+    token doesn't cover those assets.
+    """
     realm: str = ""
     """The step's preview. Defaults to the environment of runs that specify no credential."""
     with_permits: bool = False

@@ -14,8 +14,12 @@ PARTITIONS_PER_REQUEST_MAX: Final = 1_000
 INSPECTION: Final = ("comity", "inspect")
 """The orchestrator and step with which `comity inspect` has the node predict the permits for stored data."""
 
-GapKind: TypeAlias = Literal["audit_mode", "lost_write", "view_source", "unfinished_start", "restore"]
-BLOCKING_GAPS: Final[frozenset[GapKind]] = frozenset({"audit_mode", "lost_write", "view_source"})
+GapKind: TypeAlias = Literal[
+    "audit_mode", "lost_write", "hash_mismatch", "view_source", "unfinished_start", "restore"
+]
+BLOCKING_GAPS: Final[frozenset[GapKind]] = frozenset(
+    {"audit_mode", "lost_write", "hash_mismatch", "view_source"}
+)
 """The gaps that block an unhashed read. The others only warn, because compliant pipelines cause them too."""
 
 
@@ -106,6 +110,10 @@ class WriteEvidence:
     """If the asset is a view, the assets that it reads directly, and the same for each view among those."""
     lost_writes: list[PartitionName] = field(default_factory=list[PartitionName])
     """The partitions of the asset, or of the view's sources, whose latest write has a record that a restore lost."""
+    hash_mismatches: list[PartitionName] = field(default_factory=list[PartitionName])
+    """The partitions of the asset, or of the view's sources, that the step has hashed and found to differ from their
+    latest records. The node applies these to this step only.
+    """
 
 
 EvidenceKind: TypeAlias = Literal["hashed", "hash_on_read", "unhashed"]

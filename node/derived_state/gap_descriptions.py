@@ -15,6 +15,7 @@ from comity.node.messages.escaping import quote_for_shell
 _OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
     "audit_mode": "may have been overwritten in audit mode since its latest record",
     "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
+    "hash_mismatch": "differs from its latest record, which predates a node restore or an unfinished build",
     "view_source": "has changed since the view was recorded, or has no record",
 }
 
@@ -53,6 +54,11 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> Record
         advice = (
             f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
             f" affected too, select {'*' + name!r}."
+        )
+    elif kind == "hash_mismatch":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
+        advice = (
+            f"Materialize {label} again. If another run has already started it, wait for that run instead."
         )
     elif kind == "unfinished_start":
         message = f"A step started to write {label} after its latest record, and has recorded no result."

@@ -43,6 +43,7 @@ class KnownWrites:
 
     view_sources: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     lost_writes: frozenset[tuple[str, str]] = frozenset()
+    hash_mismatches: frozenset[tuple[str, str]] = frozenset()
 
     @staticmethod
     def from_evidence(core: CoalitionCore, evidence: WriteEvidence) -> KnownWrites:
@@ -50,8 +51,11 @@ class KnownWrites:
             resolve_asset_id(core, view): [resolve_asset_id(core, name) for name in sources]
             for view, sources in evidence.view_sources.items()
         }
-        lost = ((resolve_asset_id(core, write.asset), write.partition) for write in evidence.lost_writes)
-        return KnownWrites(view_sources, frozenset(lost))
+        lost, mismatches = (
+            frozenset((resolve_asset_id(core, name.asset), name.partition) for name in names)
+            for names in (evidence.lost_writes, evidence.hash_mismatches)
+        )
+        return KnownWrites(view_sources, lost, mismatches)
 
 
 NO_KNOWN_WRITES: Final = KnownWrites()
@@ -145,14 +149,15 @@ def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None
 
 
 def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[GapKind]:
+    slot = (version.body.asset, version.body.partition)
     if _was_in_audit_mode(core, version):
         yield "audit_mode"
     if _predates_restore(core, version):
         facts = _find_facts(core, version)
-        if (version.body.asset, version.body.partition) in known.lost_writes or (
-            facts and facts.has_lost_write
-        ):
+        if slot in known.lost_writes or (facts and facts.has_lost_write):
             yield "lost_write"
+    if slot in known.hash_mismatches:
+        yield "hash_mismatch"
 
 
 def _was_in_audit_mode(core: CoalitionCore, version: Version) -> bool:

@@ -37,7 +37,10 @@ REQUIRED_DBT_APIS: Final = {
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
         "MicrobatchModelRunner.execute(self, model, ...)",
     ),
-    "dbt.task.runnable": ("GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",),
+    "dbt.task.runnable": (
+        "GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",
+        "mark_node_as_skipped(node, ...)",
+    ),
     "dbt.task.clone": ("CloneTask",),
     "dbt.task.run_operation": ("RunOperationTask.run(self)", "RunOperationTask.interpret_results"),
     "dbt.adapters.factory": ("get_adapter(config)",),
@@ -114,7 +117,7 @@ class ModelEnforcer(Protocol):
         ...
 
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
-        """Note that dbt has reached a model, and is about to either skip or build it."""
+        """Record that dbt has reached a model, and is about to either skip or build it."""
         ...
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
@@ -325,6 +328,11 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     patch_method(
         run.ModelRunner, "safe_run", functools.partial(_report_model_reached, enforcer, is_skipped=False)
     )
+    patch_method(
+        import_module("dbt.task.runnable"),
+        "mark_node_as_skipped",
+        functools.partial(_report_canceled_node, enforcer),
+    )
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
@@ -336,6 +344,14 @@ def _report_model_reached(
     enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any], *, is_skipped: bool
 ) -> Any:
     enforcer.on_model_reached(arguments["self"].node.unique_id, is_skipped=is_skipped)
+    return original()
+
+
+def _report_canceled_node(
+    enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any]
+) -> Any:
+    """Report a node that `--fail-fast` or a failed hook cancels. If dbt has already tried it, that attempt counts."""
+    enforcer.on_model_reached(arguments["node"].unique_id, is_skipped=True)
     return original()
 
 

@@ -19,14 +19,14 @@ from comity.node.client.relation_schemas import (
 from comity.node.client.stored_data_client import fetch_relations
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name
-from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.node_location import NodeLocation
 
 
 def look_up_relations(
     get_client: Callable[[], NodeClient], home: NodeLocation | None, request: RelationsRequest
 ) -> RelationsResponse:
-    """Ask the node about the relations of a command that has no permit, or else use what the node last knew.
+    """Query the node about the relations of a command that has no permit, or read its saved file if that fails.
 
     Raises:
         `NodeError` or `ConfigError`: if the request fails and the file can't stand in for it. A worker has no such
@@ -34,12 +34,24 @@ def look_up_relations(
     """
     try:
         return fetch_relations(get_client(), request)
-    except (NodeError, ConfigError):
+    except (NodeError, ConfigError) as error:
         if request.realm or home is None or isinstance(home, WorkerAccess):
             raise
         if (governed := read_governed_assets(home)) is None:
             raise
-    path = (home.home if isinstance(home, LocalNode) else home) / RELATIONS_FILE
+        path = (home.home if isinstance(home, LocalNode) else home) / RELATIONS_FILE
+        try:
+            return _look_up_saved_relations(path, governed, request)
+        except ConfigError as file_error:
+            if not isinstance(error, NodeError):
+                raise
+            # The outage is the cause, and ending it also repairs the file.
+            raise type(error)(error.message, code=error.code, hint=str(file_error)) from file_error
+
+
+def _look_up_saved_relations(
+    path: Path, governed: GovernedAssets, request: RelationsRequest
+) -> RelationsResponse:
     if not (governed.has_relations_file or path.exists()):
         return RelationsResponse()
     latest = {write.build.relation.key: write for write in _read_relations_file(path)}

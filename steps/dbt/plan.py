@@ -198,7 +198,7 @@ class ModelResultsFile:
             file.write(msgspec.json.encode(built) + b"\n")
 
     def append_reached_model(self, model: str, *, is_skipped: bool) -> None:
-        """Note that dbt has reached a model, and is about to either skip or build it."""
+        """Record that dbt has reached a model, and is about to either skip or build it."""
         with open(self._reached_models_path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode((model, is_skipped)) + b"\n")
 

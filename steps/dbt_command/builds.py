@@ -93,7 +93,7 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
     not_rebuilt = set[str]().union(*sources.values()).difference(models.ids)
     names = {*inputs, *retained, *not_rebuilt} & project.models.keys()
     request = RelationsRequest(inputs=list(map(PartitionName, sorted(names))), with_gaps=True)
-    with_lost_rows, with_lost_writes = list[str](), set[str]()
+    with_lost_rows, with_lost_writes, mismatched = list[str](), set[str](), set[str]()
     for recorded in fetch_step_relations(step, request).inputs:
         if not recorded.gaps or recorded.is_elsewhere(task.get_relation(project.ids[recorded.asset])):
             continue
@@ -110,24 +110,20 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
         # A view's rows can also change without a write, so a different hash doesn't prove that one was lost.
         elif "restore" in recorded.gaps and not project.is_view(recorded.asset):
             with_lost_writes.add(recorded.asset)
-        elif BLOCKING_GAPS.isdisjoint(recorded.gaps) and not facts.is_waived:
-            raise _build_changed_input_refusal(recorded)
+        elif BLOCKING_GAPS.isdisjoint(recorded.gaps):
+            mismatched.add(recorded.asset)
     models.require_full_refresh(with_lost_rows)
     facts.unhashed = set(inputs).difference(asset for asset, _ in step.reads)
     for name, each in evidence.items():
         facts.writes[name] = replace(
-            each, lost_writes=list(map(PartitionName, sorted(sources[name] & with_lost_writes)))
+            each,
+            lost_writes=list(map(PartitionName, sorted(sources[name] & with_lost_writes))),
+            hash_mismatches=list(map(PartitionName, sorted(sources[name] & mismatched))),
         )
 
 
 def _report_verified_read(step: StepLifecycle, asset: str, content: MeasuredVersion) -> None:
     step.read_input(ProjectStoreInput(asset, lambda _: (content, UNREAD)), "")
-
-
-def _build_changed_input_refusal(recorded: InputRelation) -> StepRefused:
-    gap = "the node was restored" if "restore" in recorded.gaps else "a build of it did not finish"
-    text = f"{recorded.asset} differs from its latest record, and {gap} after that record. Rebuild it."
-    return build_refusal(CodedReason("content_changed", message=text))
 
 
 def _has_lost_rows(task: DbtTask, recorded: InputRelation) -> bool:

@@ -48,7 +48,7 @@ class GovernedAssets:
         signed: the node-signed name patterns of the assets that are in audit mode. `None` if an older version of Comity
             wrote the list.
         exact: the names of this member's assets whose first matching policy entry has no wildcard.
-        has_relations_file: whether the node keeps a file of protected dbt relations, as it does from Comity 0.7.0.
+        has_relations_file: whether the node stores a file of protected dbt relations, as it does from Comity 0.7.0.
     """
 
     member: str

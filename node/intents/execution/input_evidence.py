@@ -142,8 +142,11 @@ def list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
 
 
 def list_input_assets(core: CoalitionCore, intent: bytes) -> set[str]:
-    """Return the IDs of the assets that a permitted step may read."""
-    return {version.body.asset for _, version, _ in _iter_inputs(list_step_permits(core, intent))}
+    """Return the IDs of the assets that a permitted step may read, directly or through views."""
+    assets = set[str]()
+    for coalition, version, _ in _iter_inputs(list_step_permits(core, intent)):
+        assets |= {version.body.asset, *list_view_sources(coalition, version, NO_KNOWN_WRITES)}
+    return assets
 
 
 def _iter_inputs(permits: Sequence[CoalitionPermit]) -> Iterator[tuple[CoalitionCore, Version, bytes]]:

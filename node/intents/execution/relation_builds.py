@@ -26,7 +26,7 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
     """Save where a new version was built, and that it is now the content of that relation."""
     version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
     store, realm, body = core.coalitions.first.store, version.header.realm, version.body
-    is_default, lines = realm == get_default_environment(core), b""
+    is_default, lines = realm == get_default_environment(core.coalitions.first), b""
     with store.open_batch():
         store.save(
             VersionRelationRow(
@@ -53,7 +53,8 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
 
 def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
     """Recreate the file of protected relations from the store, without the lines that later builds have replaced."""
-    rows = core.coalitions.first.store.find_all(RelationRow, get_default_environment(core))
+    first = core.coalitions.first
+    rows = first.store.find_all(RelationRow, get_default_environment(first))
     content, path = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows)), home.protected_relations
     with suppress(OSError):
         if content == path.read_bytes():

@@ -3,6 +3,7 @@
 import pytest
 from structlog.testing import capture_logs
 
+from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.maintenance import audit_mode_signing
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -42,6 +43,8 @@ def test_offline_lookup_agrees_with_policy_and_rejects_incomplete_file(harness):
         file.write_bytes(content)
         with pytest.raises(ConfigError, match=file.name):
             look_up_offline(node.home)
+        with pytest.raises(NodeNotRunningError, match=file.name):
+            look_up_relations(lambda: node.bridge, node.home, RelationsRequest([]))
 
 
 def test_node_from_earlier_release_needs_no_relations_file(tmp_path):

@@ -162,22 +162,35 @@ def test_protection_that_the_node_failed_to_write_is_not_lost_in_an_outage(shop,
 
 @pytest.mark.parametrize("kind", ["table", "view"])
 def test_relation_of_an_unfinished_build_cannot_be_read(shop, kind):
-    shop.start()
+    shop.start(workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     shop.write(
         staged=select("customers", materialized=kind),
         viewed=select("staged", materialized="view"),
         reader=select("viewed"),
+        repeat_buyers=select("viewed"),
     )
     shop.dbt("build").expect(0)
+    exported = shop.query("from repeat_buyers")
     hook = {"sql": "select absent", "transaction": False}
     shop.write(staged=select("customers", materialized=kind, post_hook=hook) + " limit 1")
     shop.dbt("run", "-s", "staged").expect(1, staged="error")
 
     run = shop.dbt("--json", "run", "-s", "reader").expect(1)
     assert run.report["models"]["reader"]["causes"] == ["content_changed"]
+    # This worker's token covers neither the view nor its source.
+    variables = shop.node.comity("worker", "issue", "narrow", "--asset", "reader")["variables"]
+    run = DbtCommand(shop.folder, "--json", "run", "-s", "reader", **variables).expect(1)
+    assert run.report["models"]["reader"]["causes"] == ["content_changed"]
+
+    waived = ("--json", "--unbound-reads", "allow", "run", "-s")
+    run = shop.dbt(*waived, "repeat_buyers").expect(1)
+    assert run.report["models"]["repeat_buyers"]["causes"] == ["content_changed"]
+    assert shop.query("from repeat_buyers") == exported
+    shop.dbt(*waived, "reader").expect(0, reader="success")
 
 
-def test_skipped_view_stays_readable(shop):
+@pytest.mark.parametrize("options", [(), ("--fail-fast",)])
+def test_skipped_view_stays_readable(shop, options):
     shop.start()
     shop.write(
         staged="select {{ env_var('VALUE', '1') }} as id",
@@ -185,7 +198,9 @@ def test_skipped_view_stays_readable(shop):
         mart=select("live"),
     )
     shop.dbt("run", "-s", "staged+").expect(0)
-    shop.dbt("run", "-s", "staged+", VALUE="absent").expect(1, staged="error", live="skipped")
+    shop.dbt("run", "-s", "staged+", *options, VALUE="absent").expect(1, staged="error", live="skipped")
+    statuses = read_report_statuses(shop.node, shop.harness.place / "report")
+    assert (statuses["staged"][0], statuses["mart"]) == ("failed", ("discarded", "model_skipped"))
     shop.dbt("run", "-s", "mart").expect(0, mart="success")
 
 
