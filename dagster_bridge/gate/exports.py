@@ -33,7 +33,6 @@ from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, g
 from comity.node.client import NodeClient, StepRequest, StepResponse
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import defer_column_reports
-from comity.steps.evidence.direct_writes import find_direct_writes
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
 from comity.steps.lifecycle.exports import (
     build_audit_mode_export,
@@ -44,6 +43,7 @@ from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non
 
 if TYPE_CHECKING:
     from comity.steps.dbt.step_models import DbtModels
+    from comity.steps.evidence.direct_writes import DirectWrite
 
 
 def check_non_tabular_export(
@@ -101,7 +101,7 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
                 )
     if step.dbt is not None:
         return
-    scan = cache(partial(find_direct_writes, get_op_function(context.op_def)))
+    scan = cache(partial(_scan_op_for_writes, context))
     for producer in iter_step_producers(context):
         under_permit = step.get_output_permit(context, producer.key)
         if under_permit is None:
@@ -111,6 +111,13 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
             step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
         elif not issubclass(producer.infer_value_type(), NON_DATA_TYPES):
             step.exports.warn_about_direct_writes(under_permit.permitted, scan)
+
+
+def _scan_op_for_writes(context: StepExecutionContext) -> list[DirectWrite]:
+    # Most steps never scan, and compiling the scanner's patterns is slow.
+    from comity.steps.evidence.direct_writes import find_direct_writes
+
+    return find_direct_writes(get_op_function(context.op_def))
 
 
 @dataclass(slots=True)

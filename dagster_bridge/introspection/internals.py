@@ -36,7 +36,6 @@ from dagster._core.execution.context.system import StepExecutionContext
 from dagster._core.execution.plan import execute_step
 from dagster._core.execution.plan import inputs as plan_inputs
 from dagster._core.execution.plan.utils import op_execution_error_boundary
-from dagster._core.secrets.env_file import get_env_var_dict
 from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
 from dagster._core.storage.mem_io_manager import InMemoryIOManager
 from dagster._core.storage.upath_io_manager import UPathIOManager
@@ -55,6 +54,7 @@ from comity.dagster_bridge.introspection.version_check import (
     METADATA_ACCUMULATOR,
     STORE_OUTPUT,
     TYPE_CHECK_OUTPUT,
+    explain_import_errors,
 )
 from comity.protocol.errors import ConfigError
 
@@ -191,6 +191,9 @@ def is_step_process() -> bool:
 
 def read_dotenv_variables(folder: Path) -> dict[str, str]:
     """Return the environment variables that `dagster dev` would read from the `.env` file in `folder`."""
+    with explain_import_errors():
+        from dagster._core.secrets.env_file import get_env_var_dict
+
     return get_env_var_dict(str(folder))
 
 

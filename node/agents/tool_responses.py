@@ -29,9 +29,10 @@ from comity.node.client.agent_schemas import (
     ToolOutcome,
     WhyToolResponse,
 )
+from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import JobResult
-from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepResponse
+from comity.node.client.step_schemas import CodedReason, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import expand_authority_classes
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id

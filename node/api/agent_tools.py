@@ -35,6 +35,7 @@ from comity.node.client.agent_schemas import (
     ToolCallRequest,
     ToolResponse,
 )
+from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import (
     DescribeJob,
@@ -45,13 +46,7 @@ from comity.node.client.runner_pipe import (
     QueryJob,
     TableToDescribe,
 )
-from comity.node.client.step_schemas import (
-    ExplainResponse,
-    InputSpec,
-    StepMeasurement,
-    StepRequest,
-    StepResponse,
-)
+from comity.node.client.step_schemas import InputSpec, StepMeasurement, StepRequest, StepResponse
 from comity.node.derived_state.agents import get_agent_requests, split_read_write_patterns
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES

@@ -35,6 +35,7 @@ from comity.node.client.column_schemas import (
     ComparedColumns,
     ContactColumns,
 )
+from comity.node.client.command_schemas import ExplainResponse, PartnerAsset
 from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import (
@@ -55,13 +56,11 @@ from comity.node.client.step_schemas import (
     CodedReason,
     DiscardRequest,
     DiscardResponse,
-    ExplainResponse,
     FailureRequest,
     FailureResponse,
     GovernanceSummary,
     MaterializationRequest,
     MaterializationResponse,
-    PartnerAsset,
     PublicationRequest,
     ReadRequest,
     ReadResponse,

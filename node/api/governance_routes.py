@@ -17,6 +17,7 @@ from comity.node.api.context import (
     parse_record_id,
 )
 from comity.node.api.step_requests import get_step_defaults, prefetch_step_inputs
+from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.governance_responses import EpochProposal, InvitationResponse
 from comity.node.client.governance_schemas import (
     DecisionTrialRequest,
@@ -26,7 +27,6 @@ from comity.node.client.governance_schemas import (
     ProposalWithdrawalRequest,
     StepTrialRequest,
 )
-from comity.node.client.step_schemas import ExplainResponse
 from comity.node.coalition import epoch_proposals
 from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
 from comity.node.views.policy_trials import copy_core_with_draft, replay_decisions

@@ -24,15 +24,15 @@ from comity.node.api.context import (
 )
 from comity.node.api.request_coalition import find_cores_with_subject
 from comity.node.client.coalition_choice import COALITION_HEADER
-from comity.node.client.governance_responses import SubmitRecordResponse
-from comity.node.client.problems import RequestRefusedError
-from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
-from comity.node.client.step_schemas import (
+from comity.node.client.command_schemas import (
     VerificationRequest,
     VerificationResponse,
     WithdrawalRequest,
     WithdrawalResponse,
 )
+from comity.node.client.governance_responses import SubmitRecordResponse
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
 from comity.node.client.version_responses import WithheldPage
 from comity.node.intents.deciding import intent_submission as steps
 from comity.node.intents.execution import verifications

@@ -10,7 +10,7 @@ import trio
 from comity.node.api.context import RequestContext
 from comity.node.api.step_requests import InputPartition, fetch_latest_partner_versions, fetch_latest_versions
 from comity.node.api.unavailable_coalitions import list_partner_assets_with_cache
-from comity.node.client.step_schemas import PartnerAsset
+from comity.node.client.command_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import index_share_terms
 from comity.node.core.service import CoalitionService

@@ -34,7 +34,7 @@ from comity.node.api.metrics_routes import METRICS_PATH
 from comity.node.api.operations import BodyContent, FromRequest
 from comity.node.client.expiry_schemas import ExpiringItem
 from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
-from comity.node.client.export_schemas import ExportsResponse
+from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.governance_responses import (
     AuditModeReport,
     Coalition,

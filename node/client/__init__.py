@@ -10,6 +10,7 @@ import importlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from comity.node.client.command_schemas import *
     from comity.node.client.connections import *
     from comity.node.client.evidence_schemas import *
     from comity.node.client.governance_schemas import *
@@ -150,6 +151,7 @@ _MODULES: Final = (
     "step_schemas",
     "governance_schemas",
     "launch_schemas",
+    "command_schemas",
     "reason_schemas",
     "evidence_schemas",
 )

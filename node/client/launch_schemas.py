@@ -11,8 +11,8 @@ import uuid
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.step_schemas import (
-    ExplainResponse,
     InputSpec,
     OutputSpec,
     SourceManifest,

@@ -58,10 +58,19 @@ if TYPE_CHECKING:
         ComparedColumns,
         ContactColumns,
     )
+    from comity.node.client.command_schemas import (
+        ExplainResponse,
+        PartnerAsset,
+        VerificationRequest,
+        VerificationResponse,
+        WithdrawalRequest,
+        WithdrawalResponse,
+    )
     from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
-    from comity.node.client.export_schemas import ExportsResponse, ReturnedColumns
+    from comity.node.client.export_responses import ExportsResponse
+    from comity.node.client.export_schemas import ReturnedColumns
     from comity.node.client.governance_responses import (
         AuditModeReport,
         Coalition,
@@ -118,13 +127,11 @@ if TYPE_CHECKING:
         CheckResponse,
         DiscardRequest,
         DiscardResponse,
-        ExplainResponse,
         FailureRequest,
         FailureResponse,
         GovernanceSummary,
         MaterializationRequest,
         MaterializationResponse,
-        PartnerAsset,
         PublicationRequest,
         ReadRequest,
         ReadResponse,
@@ -136,10 +143,6 @@ if TYPE_CHECKING:
         StepResponse,
         TableReadRequest,
         TableReadResponse,
-        VerificationRequest,
-        VerificationResponse,
-        WithdrawalRequest,
-        WithdrawalResponse,
     )
     from comity.node.client.stored_data_responses import StoredDataStatus
     from comity.node.client.version_responses import (
@@ -339,7 +342,7 @@ class NodeClient:
 
     def list_exports(self) -> ExportsResponse:
         """List your organization's exports with their kept, masked, withheld, and undecided columns."""
-        from comity.node.client.export_schemas import ExportsResponse
+        from comity.node.client.export_responses import ExportsResponse
 
         return self._get("/v1/exports", ExportsResponse)
 
@@ -498,7 +501,7 @@ class NodeClient:
         `tier` is the trust tier to assume, from 0 to 3. If it is None, the node uses the tier of the request's context
         or, if there is none, the tier of a governed step.
         """
-        from comity.node.client.step_schemas import ExplainResponse
+        from comity.node.client.command_schemas import ExplainResponse
 
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/explanations{query}", form, ExplainResponse)
@@ -516,7 +519,7 @@ class NodeClient:
             out_of_date: include versions that are out of date because of a withdrawal.
             complete: include versions that no step can read for any other reason, each with its `problem`.
         """
-        from comity.node.client.step_schemas import PartnerAsset
+        from comity.node.client.command_schemas import PartnerAsset
 
         options = {"out_of_date": out_of_date, "complete": complete}
         query = "&".join(f"{name}=true" for name, is_set in options.items() if is_set)
@@ -643,8 +646,8 @@ class NodeClient:
         self, draft: DraftPolicies, form: StepRequest, tier: int | None = None
     ) -> ExplainResponse:
         """Explain a step as if draft policies were active. `tier` is the same as in `explain`."""
+        from comity.node.client.command_schemas import ExplainResponse
         from comity.node.client.governance_schemas import StepTrialRequest
-        from comity.node.client.step_schemas import ExplainResponse
 
         query = "" if tier is None else f"?tier={tier}"
         return self._post(
@@ -691,19 +694,19 @@ class NodeClient:
 
     def publish_verification(self, form: VerificationRequest) -> VerificationResponse:
         """Publish a verification result for a version. The node signs it on behalf of your organization."""
-        from comity.node.client.step_schemas import VerificationResponse
+        from comity.node.client.command_schemas import VerificationResponse
 
         return self._post("/v1/verifications", form, VerificationResponse)
 
     def withdraw_verification(self, form: WithdrawalRequest) -> WithdrawalResponse:
         """Withdraw a report that this node published about a version."""
-        from comity.node.client.step_schemas import WithdrawalResponse
+        from comity.node.client.command_schemas import WithdrawalResponse
 
         return self._post("/v1/verifications/withdrawals", form, WithdrawalResponse)
 
     def withdraw_intent(self, form: WithdrawalRequest) -> WithdrawalResponse:
         """Withdraw one of this node's undecided intents."""
-        from comity.node.client.step_schemas import WithdrawalResponse
+        from comity.node.client.command_schemas import WithdrawalResponse
 
         return self._post("/v1/intents/withdrawals", form, WithdrawalResponse)
 

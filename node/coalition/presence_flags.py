@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
-from comity.node.client.export_schemas import ExportColumn
+from comity.node.client.export_responses import ExportColumn
 from comity.node.client.flag_names import is_contact_flag_name, is_contact_name
 from comity.node.coalition.column_proposals import ColumnProposal
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
-from comity.node.client.step_schemas import PartnerAsset
+from comity.node.client.command_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import find_readable_head, resolve_effective_head
 from comity.node.derived_state.automation_credentials import get_default_environment

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
-from comity.node.client.export_schemas import ExportsResponse
+from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import format_truncated_list

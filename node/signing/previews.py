@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client import NodeError
-from comity.node.client.step_schemas import WithdrawalRequest
+from comity.node.client.command_schemas import WithdrawalRequest
 from comity.node.node_dir.signing_devices import KeyReference
 from comity.node.node_dir.worker_tokens import list_tokens, revoke_worker_token
 from comity.node.signing.context import SigningContext

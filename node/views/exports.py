@@ -9,14 +9,8 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.access_checks.list_losses import find_opt_out_lists
-from comity.node.client.export_schemas import (
-    ColumnState,
-    ExportColumn,
-    ExportKind,
-    ExportsResponse,
-    ExportState,
-    ReturnedColumns,
-)
+from comity.node.client.export_responses import ColumnState, ExportColumn, ExportsResponse, ExportState
+from comity.node.client.export_schemas import ExportKind, ReturnedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance

@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.node.access_checks.list_losses import describe_suspect_export, iter_incomplete_lists
 from comity.node.client.expiry_schemas import HealthProblem
-from comity.node.client.export_schemas import ExportsResponse
+from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import InputSpec
 from comity.node.client.stored_data_responses import (

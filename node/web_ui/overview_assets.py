@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Generator, Sequence
 from typing import Any, Final, NamedTuple
 
-from comity.node.client.export_schemas import ExportState
+from comity.node.client.export_responses import ExportState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.derived_state.automation_credentials import get_default_environment

@@ -23,9 +23,9 @@ from comity.attestation.state_machines.voucher_signing import build_vouched_stat
 from comity.node.access_checks.request import list_step_permits
 from comity.node.api import key_routes, share_routes
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, ReadRequest, StartRequest
+from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.step_schemas import VerificationRequest
 from comity.node.core.service import CoalitionService
 from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.node_directory import NodeDirectory

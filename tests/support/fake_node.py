@@ -31,6 +31,7 @@ from comity.node.client.adoption_schemas import (
     LatestRecordsResponse,
 )
 from comity.node.client.column_schemas import ComparedColumns
+from comity.node.client.command_schemas import ExplainResponse, PartnerAsset
 from comity.node.client.governance_schemas import ReleaseRequest, ReleaseResponse
 from comity.node.client.launch_schemas import (
     AbandonRunRequest,
@@ -47,11 +48,9 @@ from comity.node.client.step_schemas import (
     CodedReason,
     DiscardRequest,
     DiscardResponse,
-    ExplainResponse,
     GovernanceSummary,
     MaterializationRequest,
     MaterializationResponse,
-    PartnerAsset,
     PermittedOutput,
     PublicationRequest,
     ReadRequest,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from asset_versions import materialize_version
-from comity.node.client.step_schemas import CodedReason, VerificationRequest
+from comity.node.client.command_schemas import VerificationRequest
+from comity.node.client.step_schemas import CodedReason
 from comity.node.core.heads import list_effective_heads
 from comity.node.intents.execution import verifications
 from comity.node.views import lineage as ancestry

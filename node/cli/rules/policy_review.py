@@ -30,14 +30,8 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
 from comity.node.client import NodeError
 from comity.node.client.column_schemas import ColumnShape
-from comity.node.client.export_schemas import (
-    ALL_WITHHELD_FIX,
-    OUTGOING,
-    REVIEW_COMMAND,
-    ExportColumn,
-    ExportsResponse,
-    ExportState,
-)
+from comity.node.client.export_responses import ExportColumn, ExportsResponse, ExportState
+from comity.node.client.export_schemas import ALL_WITHHELD_FIX, OUTGOING, REVIEW_COMMAND
 from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile

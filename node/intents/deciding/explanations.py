@@ -32,17 +32,9 @@ from comity.attestation.policy.count_lint import (
     lint_uncounted_persons,
     looks_like_count,
 )
+from comity.node.client.command_schemas import AssetWeight, ExplainResponse, WeightComponent
 from comity.node.client.problems import RequestRefusedError, format_clause
-from comity.node.client.step_schemas import (
-    AssetWeight,
-    CodedReason,
-    ExplainResponse,
-    InputSpec,
-    PermittedOutput,
-    StepOutcome,
-    StepRequest,
-    WeightComponent,
-)
+from comity.node.client.step_schemas import CodedReason, InputSpec, PermittedOutput, StepOutcome, StepRequest
 from comity.node.client.stored_data_schemas import INSPECTION
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads

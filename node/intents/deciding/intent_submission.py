@@ -19,12 +19,9 @@ from comity.attestation.state_machines.tracked_intent import FINAL_STATUSES, UND
 from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.node.access_checks.authorization import needs_new_decision
 from comity.node.access_checks.request import CoalitionPermit
+from comity.node.client.command_schemas import WithdrawalResponse
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.step_schemas import (
-    StepMeasurement,
-    StepRequest,
-    WithdrawalResponse,
-)
+from comity.node.client.step_schemas import StepMeasurement, StepRequest
 from comity.node.core.code_file_lists import store_file_lists
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_intent_state

@@ -9,14 +9,9 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.adverse import is_effective_revocation
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.evaluation_context import find_adverse_records
+from comity.node.client.command_schemas import VerificationRequest, VerificationResponse, WithdrawalResponse
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.step_schemas import (
-    CheckRequest,
-    CheckResponse,
-    VerificationRequest,
-    VerificationResponse,
-    WithdrawalResponse,
-)
+from comity.node.client.step_schemas import CheckRequest, CheckResponse
 from comity.node.client.verification_withdrawals import WITHDRAWAL_REASON, format_withdraw_command
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id

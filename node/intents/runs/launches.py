@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.launch_schemas import (
     LAUNCH_LATER_STEPS_MAX,
     LAUNCH_STEPS_MAX,
@@ -22,7 +23,7 @@ from comity.node.client.launch_schemas import (
     LaunchStepSpec,
 )
 from comity.node.client.problems import RequestRefusedError, format_clause
-from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepRequest, StepResponse
+from comity.node.client.step_schemas import CodedReason, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES, UNGOVERNED_RESPONSE

@@ -22,7 +22,8 @@ from comity.dagster_bridge.partners.sensor import (
     _encode_cursor,
 )
 from comity.node.client import NodeClient
-from comity.node.client.step_schemas import GovernanceSummary, PartnerAsset
+from comity.node.client.command_schemas import PartnerAsset
+from comity.node.client.step_schemas import GovernanceSummary
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from fake_node import FakeNode

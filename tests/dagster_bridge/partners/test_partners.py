@@ -12,7 +12,8 @@ import pytest
 import dagster_runs
 from comity.dagster_bridge import Requester, TicketFacts, govern, partner_assets
 from comity.node.client import NodeClient, NodeNotRunningError
-from comity.node.client.step_schemas import CodedReason, GovernanceSummary, PartnerAsset, ReadRequest
+from comity.node.client.command_schemas import PartnerAsset
+from comity.node.client.step_schemas import CodedReason, GovernanceSummary, ReadRequest
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from comity.steps.storage.exchange.bucket import BucketExchange

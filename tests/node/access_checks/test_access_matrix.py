@@ -16,7 +16,8 @@ from access_check_clinic import HOME_RULES, AccessCheckClinic, build_clinic_poli
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.access_checks.condition_table import CONDITION_TABLE
 from comity.node.access_checks.request import AccessKind
-from comity.node.client.step_schemas import CheckRequest, VerificationRequest
+from comity.node.client.command_schemas import VerificationRequest
+from comity.node.client.step_schemas import CheckRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.sealing import encode_recipient_statement
 from older_stores import execute_sql

@@ -15,8 +15,9 @@ from comity.node.access_checks.authorization import AccessGrant, authorize_acces
 from comity.node.access_checks.condition_table import CONDITION_TABLE
 from comity.node.access_checks.request import AccessKind, AccessRequest
 from comity.node.client import NodeError, StartRequest
+from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.governance_schemas import ReleaseRequest
-from comity.node.client.step_schemas import RefusalRequest, VerificationRequest
+from comity.node.client.step_schemas import RefusalRequest
 from comity.node.clock import SystemClock
 from comity.node.core.worker_thread import WorkerThread
 from comity.protocol.errors import LocalProtocolError

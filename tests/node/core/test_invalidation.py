@@ -14,14 +14,9 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.invalidation import update_taint_records as aftermath_mark
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import collect_verification_records
+from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.step_schemas import (
-    CheckRequest,
-    CodedReason,
-    ReadRequest,
-    StartRequest,
-    VerificationRequest,
-)
+from comity.node.client.step_schemas import CheckRequest, CodedReason, ReadRequest, StartRequest
 from comity.node.core import versions_to_recheck
 from comity.node.core.outgoing import ScheduledWakeup
 from comity.node.intents.execution import reads, starts, verifications

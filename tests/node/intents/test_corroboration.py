@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from asset_versions import materialize_version, request_permit
-from comity.node.client.step_schemas import CheckRequest, CodedReason, VerificationRequest
+from comity.node.client.command_schemas import VerificationRequest
+from comity.node.client.step_schemas import CheckRequest, CodedReason
 from comity.node.intents.deciding import explanations
 from comity.node.intents.execution import verifications
 from core_steps import build_step_defaults, build_step_request

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 import core_steps
 from comity.attestation.state_machines.supporting_records import collect_verification_records
+from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
     CodedReason,
@@ -24,7 +25,6 @@ from comity.node.client.step_schemas import (
     StartRequest,
     StepRequest,
     StepResponse,
-    VerificationRequest,
 )
 from comity.node.core.heads import list_effective_heads
 from comity.node.core.intent_state import REASONS_STORED_MAX, IntentState, decode_intent_state

@@ -18,7 +18,7 @@ from alliances import (
 )
 from comity.node import voucher_collector
 from comity.node.client import NodeError, ReleaseRequest
-from comity.node.client.step_schemas import VerificationRequest
+from comity.node.client.command_schemas import VerificationRequest
 from comity.node.clock import HOUR_S, SystemClock
 from command_line import run_comity
 from in_process_nodes import BackdatedStartClock

@@ -22,7 +22,7 @@ from alliances import (
     set_up_carried_asset,
 )
 from comity.node.client import NodeError
-from comity.node.client.step_schemas import VerificationRequest
+from comity.node.client.command_schemas import VerificationRequest
 from comity.protocol.decision_inputs.vouchers import VOUCHED
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import run_comity
