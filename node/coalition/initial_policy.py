@@ -532,7 +532,8 @@ def _format_entries(
     if prefixes:
         exports = f"{prefixes[0]}/**"
         entries.append(
-            f"# Assets added under {prefixes[0]}/ are also treated as exports.\n"
+            f"# Assets whose names start with {prefixes[0]}/ are also treated as exports. In dbt, that prefix is a\n"
+            "# model's custom schema, not its folder.\n"
             f"{_format_basic_entry(exports, 'outgoing')}"
         )
         covered.add(exports)

@@ -16,6 +16,8 @@ from comity.attestation.evaluation.inherited_classes import (
     Label,
     get_column_labels,
     get_listed_column_classes,
+    get_pattern_column_classes,
+    list_exempt_columns,
 )
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
@@ -24,6 +26,7 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord, Part
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
     compute_column_key,
+    compute_matching_keys,
     fold_case,
     list_pre_join_names,
 )
@@ -59,10 +62,29 @@ def find_column_origins(
             core, governance, list_permitted_groups(intent, permit.claims), output, column
         )
     origins = _find_origin_columns(core, governance, group, column) if labels else {}
+    labels = _replace_untraced_patterns(governance, labels, origins)
     return [
         {"data_class": name, "asset": asset, "column": unescape_column_name(origins.get((name, asset), ""))}
         for name, asset in sorted(labels)
     ]
+
+
+def _replace_untraced_patterns(
+    governance: Governance, labels: set[Label], traced: Collection[Label]
+) -> set[Label]:
+    """Replace the labels that come from the name patterns of assets that aren't known to have a matching column.
+
+    An asset passes on its patterns whatever its columns are, so such a label doesn't identify an origin. It is replaced
+    by the traced labels of the same class or, if the class has no other label, by one without an asset.
+    """
+    untraced = {
+        label
+        for label in labels.difference(traced)
+        if label in get_pattern_column_classes(governance, label[1])
+    }
+    classes = {name for name, _ in untraced}
+    remaining = (labels - untraced) | {label for label in traced if label[0] in classes}
+    return remaining | {(name, "") for name in classes - {name for name, _ in remaining}}
 
 
 def get_recorded_labels(governance: Governance, output: PermittedGroup, column: str) -> set[Label]:
@@ -124,6 +146,14 @@ def _get_direct_labels(governance: Governance, group: PartitionGroup, column: st
     return listed | {(name, group.asset) for name in declared - {PLAIN}}
 
 
+def _get_pattern_labels(governance: Governance, asset: str, column: str) -> set[Label]:
+    """Return the classes that the name patterns in an asset's policy entries assign to one of its columns."""
+    if find_column_spelling(column, list_exempt_columns(governance, asset)):
+        return set()
+    patterns, keys = get_pattern_column_classes(governance, asset), compute_matching_keys(column)
+    return {label for label, pattern_keys in patterns.items() if not pattern_keys.isdisjoint(keys)}
+
+
 def _find_source_names(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
     """Return the names that the given output columns may have had in the step's input tables."""
     variants = {variant for name in names for variant in (name, *list_pre_join_names(name))}
@@ -162,7 +192,8 @@ def _find_origin_columns(
 
     The search can follow only the intermediate versions that this node has records for.
     """
-    origins = dict.fromkeys(_get_direct_labels(governance, group, column), column)
+    own = _get_direct_labels(governance, group, column) | _get_pattern_labels(governance, group.asset, column)
+    origins = dict.fromkeys(own, column)
     names = _find_source_names(group, [column])
     queue = deque((version, names) for version in sorted(group.collect_input_ids()))
     seen = set(queue)
@@ -185,9 +216,10 @@ def _find_origin_columns(
             }
         )
         for name in version_columns:
-            origins = (
-                dict.fromkeys(_get_direct_labels(governance, output_details.group, name), name) | origins
-            )
+            labels = _get_direct_labels(governance, output_details.group, name)
+            if columns_by_key:
+                labels |= _get_pattern_labels(governance, record.body.asset, name)
+            origins = dict.fromkeys(labels, name) | origins
         upstream_names = _find_source_names(output_details.group, version_columns)
         new = [
             (source, upstream_names)

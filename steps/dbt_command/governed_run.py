@@ -47,6 +47,8 @@ class GovernedRun:
         self._task, self._options, self._lock = task, options, threading.Lock()
         self._names = {model: task.project.tables[model].asset for model in task.relations}
         self._models = DbtModels({name: model for model, name in self._names.items()})
+        # The plan for tests that run although no model may. dbt's hooks use its files until the command ends.
+        self._no_models = DbtModels({})
         self._step: StepLifecycle | None = None
         self._tests: DataTestReporter | None = None
         self._independent_tests: set[str] = set()
@@ -93,9 +95,13 @@ class GovernedRun:
         with suppress(StepError):
             if task.tests and (step := request_permits(task, code, self._options)):
                 self._tests = DataTestReporter(task, step, {})
-                start_models(task, step, DbtModels({}))
+                start_models(task, step, self._no_models)
                 step.client.enable_retries(log_to_dbt)
                 self._independent_tests.update(task.tests)
+                log_to_dbt(
+                    "No model can be built in this run, but the tests of their inputs still run. If a failed test"
+                    " was the cause and it passes now, run `comity dbt retry`."
+                )
 
     def _start_without_permits(self, step: StepLifecycle) -> None:
         """Let dbt build ungoverned models and those in audit mode, unless that would replace a protected table."""

@@ -28,6 +28,7 @@ from comity.steps.stored_data.partitions import StoredPartition
 from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, SelectionOptions, StoredProject
 
 _SOURCE_REASON: Final = "Comity doesn't read the tables of dbt sources."
+_TARGET_HINT: Final = "To use another target, pass --target."
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
@@ -97,8 +98,10 @@ class _StoredDbtProject(StoredProject):
                 selected.asset.name, "", selected.record, is_inspection=is_inspection
             )
         except FileMissingError as exc:
-            raise FileMissingError(f"{exc} To use another target, pass --target.") from exc
-        if not stored.is_readable:
+            raise FileMissingError(f"{exc} {_TARGET_HINT}") from exc
+        if stored.is_record_out_of_reach and not stored.is_readable:
+            stored.unreadable_reason += f" {_TARGET_HINT}"
+        elif not stored.is_readable:
             # Without an event log, nothing else shows that the model has ever been built.
             raise ConfigError(stored.unreadable_reason)
         return stored

@@ -121,7 +121,8 @@ class UnreadableDbtPartition(StoredPartition):
     ) -> MeasuredVersion:
         if not self.relation.target and self.rules.find_target_problem(""):
             raise ConfigError(
-                f"Cannot check its dbt target against production_targets. {self.unreadable_reason}"
+                f"Cannot check its dbt target against production_targets. {self.unreadable_reason} Fix that"
+                " error and adopt it again, or build the model."
             )
         _require_adoptable(self.rules, self.asset, self.relation, permitted)
         return super().measure_for_adoption(lifecycle, permitted, subject)
@@ -181,9 +182,15 @@ class StoredDbtModels:
             return UnreadableDbtPartition(
                 asset=asset, relation=own.relation, rules=self._rules, unreadable_reason=own.description.error
             )
+        latest = tables[1]
+        is_out_of_reach = bool(latest.description.error) and not latest.description.is_missing
+        if not readable and is_out_of_reach:
+            reason = f"The latest version is in {latest.relation.describe()}. {latest.description.error}"
+            return StoredPartition(unreadable_reason=reason, is_record_out_of_reach=True)
         if not readable:
             raise FileMissingError(own.description.error)
         stored = DbtPartition(asset=asset, table=readable[-1], rules=self._rules, recorded=recorded)
+        stored.is_record_out_of_reach = is_out_of_reach
         if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
             stored.other = own
         if is_inspection:

@@ -80,8 +80,10 @@ class _Inspection:
             elif not selected.problem and _has_nothing_to_compare(selected, permitted):
                 self.skipped.setdefault(selected.asset, selected.stored.unreadable_reason or _NO_TABLE)
             else:
-                self.results[selected] = _inspect_partition(selected, prediction)
-                results[selected.name] = selected
+                result = self.results[selected] = _inspect_partition(selected, prediction)
+                # Another target's table can add a finding, but must not clear one about the recorded table.
+                if not selected.stored.is_record_out_of_reach or result.status in ("changed", "violates"):
+                    results[selected.name] = selected
         for name in self.project.records.report_inspections(
             [self.results[each] for each in results.values()],
             self.project.select_finished_runs,

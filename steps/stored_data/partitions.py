@@ -41,6 +41,7 @@ class StoredPartition:
     Attributes:
         content: The data's digest, computed as for its record where possible.
         unreadable_reason: Why Comity can't open the data, or one of its recorded tables, if it knows the location.
+        is_record_out_of_reach: Whether the latest record describes a table that this project's connection can't reach.
     """
 
     keeps_rows: ClassVar[bool] = False
@@ -48,6 +49,7 @@ class StoredPartition:
 
     content: MeasuredVersion = UNBOUND
     unreadable_reason: str = ""
+    is_record_out_of_reach: bool = False
 
     @property
     def is_readable(self) -> bool:

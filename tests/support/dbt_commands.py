@@ -27,7 +27,8 @@ class DbtCommand:
             inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
             done = DbtProcess([*program, *arguments], env=inherited | variables, cwd=folder).read_result()
         self.status, self.output = done.returncode, done.stdout.decode()
-        assert "Traceback" not in self.output, self.output
+        # dbt catches the exceptions of its threads, and prints no traceback for them.
+        assert not any(sign in self.output for sign in ("Traceback", "Unhandled error")), self.output
         file = folder / "target/run_results.json"
         self.artifact = json.loads(file.read_text()) if file.exists() else {"results": []}
         results = {_get_node_name(each["unique_id"]): each for each in self.artifact["results"]}

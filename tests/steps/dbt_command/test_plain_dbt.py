@@ -67,7 +67,7 @@ def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
 
 def test_failed_test_blocks_only_the_version_that_it_read(shop):
     shop.start()
-    shop.write(reader=select("repeat_buyers"))
+    shop.write(reader=select("repeat_buyers"), downstream=select("reader"))
     shop.write(
         "tests",
         few=select("repeat_buyers") + " where id > {{ env_var('MOST', '1') }}",
@@ -82,7 +82,7 @@ def test_failed_test_blocks_only_the_version_that_it_read(shop):
         "discarded",
         "model_skipped",
     )
-    shop.dbt("retry", MOST="9").expect(1, few="pass", reader="error")
+    shop.dbt("retry", MOST="9").expect(1, few="pass", reader="error", downstream="skipped")
     assert is_readable()
 
     shop.query("update repeat_buyers set id = id + 10")

@@ -55,6 +55,45 @@ def test_record_of_one_target_does_not_stand_in_for_another(shop):
     assert [entry["status"] for entry in report["assets"]] == ["unreadable", "unreadable"]
 
 
+def test_inspection_with_another_target_keeps_a_violation(shop):
+    shop.start()
+    shop.dbt("build").expect(0)
+    shop.query("update repeat_buyers set email = 'a@example.org'")
+    assert shop.inspect(1)["repeat_buyers"] == "violates"
+
+    def inspect_dev(status):
+        options = ("--dbt", shop.folder, "--target", "dev")
+        (entry,) = shop.node.comity("inspect", "repeat_buyers", *options, status=status)["assets"]
+        return entry["status"], shop.node.comity("why", "repeat_buyers")["inspection"]["status"]
+
+    assert inspect_dev(1) == ("unreadable", "violates")
+    shop.dbt("build", "--target", "dev").expect(0)
+    shop.dbt("build").expect(0)
+    shop.query("update repeat_buyers set email = 'a@example.org'")
+    assert shop.inspect(1)["repeat_buyers"] == "violates"
+    assert inspect_dev(0) == ("columns_match", "violates")
+
+
+def test_why_lists_only_the_inputs_that_have_a_column_as_its_origin(shop):
+    classes = '[column_classes]\npersonal = ["*email"]\n'
+    shop.start(policy=build_policy_toml({"*/**": "internal"}, more=classes))
+    shop.write(
+        regions="select 1 as id, 'north' as area",
+        joined="select c.*, area from {{ ref('customers') }} c join {{ ref('regions') }} using (id)",
+        renamed="select email as contact from {{ ref('joined') }}",
+    )
+
+    def list_origins():
+        origins = shop.node.comity("why", "renamed.contact")["intents"][0]["column_classes"]
+        return {(origin["asset"].partition("/")[2], origin["column"]) for origin in origins}
+
+    shop.dbt("build").expect(0)
+    # The search doesn't follow the other outputs of the same command.
+    assert list_origins() == {("", "")}
+    shop.dbt("run", "-s", "renamed").expect(0)
+    assert list_origins() == {("customers", "email"), ("joined", "email")}
+
+
 def test_unreadable_model_cannot_shed_its_protections_through_adoption(shop):
     shop.start()
     shop.dbt("build").expect(0)
