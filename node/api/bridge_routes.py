@@ -6,9 +6,11 @@ They cover intents, audit mode, reads, starts, results, checks, copies, and part
 from __future__ import annotations
 
 import contextlib
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
+from itertools import pairwise
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -51,6 +53,7 @@ from comity.node.client.list_filters import REMAINING_COUNT_HEADER, REMAINING_CO
 from comity.node.client.permit_values import PermitValues, PermitValuesRequest
 from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
 from comity.node.client.step_schemas import (
+    FOLLOWING_STARTS_MAX,
     CheckRequest,
     CheckResponse,
     CodedReason,
@@ -326,17 +329,23 @@ async def find_unknown_records(at: NodeContextParam, body: UnknownRecordsRequest
 @routes.post("/starts", StartResponse)
 async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
     """Start work on an output."""
-    await at.authorize_request(body)
 
-    def check_inputs_and_start() -> StartResponse:
-        intent = parse_hex_id(body.intent, "intent")
-        warnings = require_reliable_inputs(at.core, intent, body.inputs) if body.inputs else []
-        response = sealing_keys.record_start_and_issue_key(
-            at.core, at.dependencies.home, body, at.compute_first_sent_time()
-        )
+    def check_inputs_and_start(request: StartRequest) -> StartResponse:
+        at.require_authorized(request)
+        intent = parse_hex_id(request.intent, "intent")
+        warnings = require_reliable_inputs(at.core, intent, request.inputs) if request.inputs else []
+        response = sealing_keys.record_start_and_issue_key(at.core, at.dependencies.home, request, since)
         return replace(response, warnings=warnings)
 
-    return await at.call_and_respond(check_inputs_and_start)
+    since = at.compute_first_sent_time()
+    responses = [await at.service.call(check_inputs_and_start, body)]
+    with suppress(RequestRefusedError):
+        for previous, request in pairwise([body, *body.following[:FOLLOWING_STARTS_MAX]]):
+            if len(responses[-1].also) < len(previous.also):
+                break
+            # Each asset has its own call, so that votes don't wait for all of them.
+            responses.append(await at.service.call(check_inputs_and_start, request))
+    return build_json_response(replace(responses[0], following=responses[1:]))
 
 
 @routes.post("/actuations", MaterializationResponse)

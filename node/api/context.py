@@ -154,9 +154,13 @@ class RequestContext:
             `RequestRefusedError`: with the code `outside_of_token` if the worker's token doesn't cover the request, or
                 `governance_missing` if a coalition is unavailable.
         """
+        await self.service.call(self.require_authorized, target)
+
+    def require_authorized(self, target: object) -> None:
+        """Make the checks of `authorize_request` in a call that is already on the worker thread."""
         if self.core.coalitions.unavailable:
-            await self.service.call(require_coalitions_available, self.core, target)
-        await self.service.call(self._require_in_scope, target)
+            require_coalitions_available(self.core, target)
+        self._require_in_scope(target)
 
     def is_in_scope(self, target: object) -> bool:
         """Check whether the caller may access a request's assets and intents. Call this on the worker thread."""

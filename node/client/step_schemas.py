@@ -37,6 +37,10 @@ ADDITIONAL_PARTITIONS_MAX: Final = 256
 """The maximum number of additional partitions in one start request. The node handles this many in a few tenths of a
 second.
 """
+FOLLOWING_STARTS_MAX: Final = 32
+"""The maximum number of additional assets in a start request. Each needs its own write to disk, so this keeps the
+request far below the client's timeout.
+"""
 UNKNOWN_RECORDS_MAX: Final = 1_000
 """The maximum number of IDs in one `UnknownRecordsRequest`."""
 SOURCE_FILES_MAX: Final = 20_000
@@ -530,6 +534,10 @@ class StartRequest:
     """The evidence for each of the step's inputs, sent with its first start. The node refuses the start if an input
     isn't hashed and its record has a blocking gap.
     """
+    following: list[StartRequest] = field(default_factory=list["StartRequest"])
+    """Requests for other assets, up to `FOLLOWING_STARTS_MAX`. The node handles each as if it had been sent separately,
+    but ignores its own `following`. Releases before 0.7.0 ignore this field.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -549,6 +557,10 @@ class StartResponse:
     """If the policy seals the output, its file header and key, encrypted for the recipient."""
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about the step's inputs, for the step's log."""
+    following: list[StartResponse] = field(default_factory=list["StartResponse"])
+    """The responses to the `following` requests, in order, up to the first partition that cannot start. To find out
+    why it can't, request it again.
+    """
 
 
 @dataclass(frozen=True, slots=True)

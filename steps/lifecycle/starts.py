@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby, islice
 from typing import Any, Final
 
 from comity.node.client import (
@@ -27,6 +28,7 @@ from comity.node.client import (
 )
 from comity.node.client.key_transport import KeysByHeader
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
+from comity.node.client.step_schemas import FOLLOWING_STARTS_MAX
 from comity.node.client.stored_data_schemas import InputEvidence
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
@@ -94,23 +96,23 @@ def start_outputs(
     ordered = _group_by_asset(outputs)
     position, is_just_renewed = 0, False
     while position < len(ordered):
-        first = ordered[position]
-        upcoming = ordered[position : position + ADDITIONAL_PARTITIONS_MAX + 1]
-        batch = [output for output in upcoming if output.asset == first.asset]
-        other_partitions = [output.partition for output in batch[1:]]
-        start = StartRequest(
-            response.intent,
-            first.asset,
-            first.partition,
-            request.run,
-            request.resumes,
-            is_continuation,
-            other_partitions,
+        batches = _split_by_asset(ordered[position : position + ADDITIONAL_PARTITIONS_MAX + 1])
+        keyrings = [_get_sealing_keyring(batch[0].asset, response, sealing) for batch in batches]
+        start, *following = (
+            StartRequest(
+                response.intent,
+                first.asset,
+                first.partition,
+                request.run,
+                request.resumes,
+                is_continuation,
+                [output.partition for output in others],
+                copies=first.asset in exchange_copy_assets,
+                recipient=keyring.build_recipient() if keyring else None,
+            )
+            for (first, *others), keyring in zip(batches, keyrings, strict=True)
         )
-        keyring = _get_sealing_keyring(first.asset, response, sealing)
-        recipient = keyring.build_recipient() if keyring else None
-        inputs = [] if position else list(evidence)
-        start = replace(start, copies=first.asset in exchange_copy_assets, recipient=recipient, inputs=inputs)
+        start = replace(start, inputs=[] if position else list(evidence), following=following)
         try:
             if intent_of_values != response.intent:
                 values = _fetch_keys_and_lists(client, request, response, outputs)
@@ -119,7 +121,7 @@ def start_outputs(
         except NodeError as exc:
             has_expired = isinstance(exc, NotPermittedError) and exc.code in _EXPIRED_PERMIT_CODES
             if is_just_renewed or not has_expired:
-                raise _build_start_error(client, response, first.asset, exc) from exc
+                raise _build_start_error(client, response, start.asset, exc) from exc
             previous, response = response, _resubmit_intent(client, request, response)
             is_just_renewed = True
             if not _permits_same_work(previous, response, outputs, has_read=has_read):
@@ -133,13 +135,15 @@ def start_outputs(
             continue
         for warning in start_response.warnings:
             client.warn(warning)
-        for output, started in zip(batch, (start_response, *start_response.also), strict=False):
-            sealed = keyring.unwrap(started.key) if keyring and started.key else {}
-            permitted = replace(output, values=values)
-            started_outputs[get_output_slot(output)] = StartedOutput(
-                client, response, permitted, started, sealing_keys=sealed
-            )
-            position += 1
+        for batch, keyring, first in zip(
+            batches, keyrings, (start_response, *start_response.following), strict=False
+        ):
+            for output, started in zip(batch, (first, *first.also), strict=False):
+                sealed = keyring.unwrap(started.key) if keyring and started.key else {}
+                started_outputs[get_output_slot(output)] = StartedOutput(
+                    client, response, replace(output, values=values), started, sealing_keys=sealed
+                )
+                position += 1
         is_just_renewed = False
     if values is not None:
         response = replace(response, outputs=[replace(output, values=values) for output in response.outputs])
@@ -155,6 +159,12 @@ def _group_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]
     assets = dict.fromkeys(output.asset for output in outputs)
     ranks = {asset: rank for rank, asset in enumerate(assets)}
     return sorted(outputs, key=lambda output: ranks[output.asset])
+
+
+def _split_by_asset(outputs: Sequence[PermittedOutput]) -> list[list[PermittedOutput]]:
+    """Return the partitions of each asset in sorted outputs, for as many assets as one request can start."""
+    groups = groupby(outputs, key=lambda output: output.asset)
+    return [list(group) for _, group in islice(groups, FOLLOWING_STARTS_MAX + 1)]
 
 
 def _get_sealing_keyring(

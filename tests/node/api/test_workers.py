@@ -247,6 +247,16 @@ async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
         ).outcome == "ungoverned"
 
 
+async def test_worker_cannot_start_another_asset_by_appending_it_to_its_own(place: Path) -> None:
+    async with run_worker_host(place) as served:
+        other = await submit_step(served.house, build_step_request("plain/b"))
+        access = await served.issue("etl", "plain/a")
+        own = await ask(access, lambda its: its.submit_step(build_step_request("plain/a")))
+        request = StartRequest(own.intent, "plain/a", following=[StartRequest(other.intent, "plain/b")])
+        assert (await ask(access, lambda its: its.start_output(request))).following == []
+        assert len((await served.house.call_api(lambda its: its.start_output(request))).following) == 1
+
+
 async def test_worker_sees_only_held_runs_for_its_own_assets(place: Path) -> None:
     async with run_worker_host(place) as served:
 

@@ -24,7 +24,7 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.governance_schemas import ALL_MEMBERS
-from comity.node.client.step_schemas import ADDITIONAL_PARTITIONS_MAX
+from comity.node.client.step_schemas import ADDITIONAL_PARTITIONS_MAX, FOLLOWING_STARTS_MAX
 from comity.node.coalition import epoch_signing
 from comity.node.intents.execution.sidecars import INTENT_REPEAT_INTERVAL
 from comity.protocol.decision_inputs.editions import Edition
@@ -111,6 +111,24 @@ async def test_partition_missing_from_permit_is_not_started(place: Path) -> None
         assert begun.also == []
         with pytest.raises(InvalidRequestError, match=f"at most {ADDITIONAL_PARTITIONS_MAX}"):
             await start(house, answer, DAYS[0], *["x"] * (ADDITIONAL_PARTITIONS_MAX + 1))
+
+
+async def test_following_assets_start_in_order_up_to_first_refusal(place: Path) -> None:
+    names = [f"plain/a{number}" for number in range(FOLLOWING_STARTS_MAX + 2)]
+    async with run_solo_node(place) as house:
+        outputs = [OutputSpec(name) for name in names]
+        answer = await submit_step(house, build_step_request(names[0], outputs=outputs))
+        requests = [StartRequest(answer.intent, name) for name in names]
+
+        async def list_attempts(first: StartRequest, *following: StartRequest) -> list[int]:
+            response = await house.call_api(methodcaller("start_output", replace(first, following=following)))
+            return [each.attempt for each in (response, *response.following)]
+
+        unlisted = StartRequest(answer.intent, "plain/unlisted")
+        assert await list_attempts(*requests[:2], unlisted, requests[2]) == [1, 1]
+        # The client matches responses by position, so nothing may follow an asset that has started only in part.
+        assert await list_attempts(replace(requests[2], also=["unlisted"]), requests[3]) == [1]
+        assert await list_attempts(*requests) == [2, 2, 2, *[1] * (FOLLOWING_STARTS_MAX - 2)]
 
 
 async def test_batch_materialization_stops_at_first_invalid_version(place: Path) -> None:
