@@ -85,11 +85,14 @@ def _iter_stale_partitions(
 
 
 def _describe_removed_asset(served: ServedAsset) -> str:
+    stops = ""
+    if keys := format_truncated_list([repr(key) for key in served.stopped_partitions]):
+        stops = f" Stopped partitions don't follow a rename either, so stop these again under the new name: {keys}."
     return (
         f"The node still serves {AssetName.from_id(served.asset).unescaped_path} to partners, but this code location"
         " no longer defines that asset, so partners are reading data that won't be updated. If you renamed the asset,"
         " first rename its entry in every policy, including your own, because its masks and filters don't follow it."
-        " Then share the new name, repeat any partition stops, and notify your partners."
+        f" Then share the new name, and notify your partners.{stops}"
         " To stop sharing the old asset, run:\n" + format_share_command(served.asset, stop=True)
     )
 

@@ -51,7 +51,9 @@ class ServedAssetLister:
         assets = self.list_unchecked_assets(service, worker, run)
         self._listed_runs.append(_hash_run(worker, run))
         return [
-            ServedAsset(asset, runs) for asset in assets if (runs := await self._list_runs(service, asset))
+            ServedAsset(asset, runs, await service.call(_list_stopped_partitions, service.core, asset))
+            for asset in assets
+            if (runs := await self._list_runs(service, asset))
         ]
 
     async def _list_runs(self, service: CoalitionService, asset: str) -> list[ServedRun]:
@@ -83,6 +85,13 @@ def _map_latest_versions(core: CoalitionCore, asset: str) -> dict[str, bytes]:
         for head in coalition.store.list_heads(asset, coalition=coalition.coalition)
         if head.partition not in coalition.shares[asset].stopped_partitions
     }
+
+
+def _list_stopped_partitions(core: CoalitionCore, asset: str) -> list[str]:
+    shares = (coalition.shares[asset] for coalition in list_sharing_coalitions(core, asset))
+    return sorted(
+        {key for share in shares for key, status in share.stopped_partitions.items() if status == "stopped"}
+    )
 
 
 def _read_writers(core: CoalitionCore, version_ids: Iterable[bytes]) -> dict[bytes, tuple[int, str]]:

@@ -178,6 +178,8 @@ class ServedAsset:
     asset: str
     runs: list[ServedRun]
     """The runs that wrote those files, oldest first."""
+    stopped_partitions: list[str] = field(default_factory=list[str])
+    """The partitions that are no longer shared."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -819,7 +819,7 @@ def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -
         yield f"Steps are not recorded if they write only assets that are in audit mode: {audit_mode.describe()}."
     elif until >= max(1, period.since):
         yield (
-            f"Some assets were in audit mode until {format_utc_timestamp(until)}."
+            f"Some assets were in audit mode at least until {format_utc_timestamp(until)}."
             " Steps that wrote only those assets were"
             " not recorded."
         )

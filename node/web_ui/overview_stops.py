@@ -51,7 +51,7 @@ def summarize_stopped_steps(first: CoalitionCore, since: int) -> Generator[None,
     rows = [
         {
             **msgspec.structs.asdict(entry.kind),
-            "causes": [_describe_code(code, entry.kind) for code in entry.kind.codes],
+            "causes": _describe_causes(entry.kind),
             "at": entry.at,
             "count": counts[entry.kind],
             "run": entry.runs[0],
@@ -62,8 +62,11 @@ def summarize_stopped_steps(first: CoalitionCore, since: int) -> Generator[None,
     return {"stopped": rows, "stopped_count": len(ordered), "stopped_totals": dict(totals)}
 
 
-def _describe_code(code: str, kind: StopKind) -> dict[str, str]:
-    entry = find_catalog_entry(code, "cause" if kind.stage == "vote" else "bridge") or find_catalog_entry(
-        code
-    )
-    return {"code": code, "meaning": entry.meaning if entry is not None else ""}
+def _describe_causes(kind: StopKind) -> list[dict[str, str]]:
+    codes = kind.codes
+    if kind.stage == "copy":
+        # Beside other causes, this code only marks a stop as a withheld copy.
+        codes = tuple(code for code in codes if code != "copy_undecided") or codes
+    family = "cause" if kind.stage == "vote" else "node" if kind.stage == "copy" else "bridge"
+    entries = ((code, find_catalog_entry(code, family) or find_catalog_entry(code)) for code in codes)
+    return [{"code": code, "meaning": entry.meaning if entry is not None else ""} for code, entry in entries]

@@ -177,9 +177,16 @@ def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
     return {"wrong": rows, "wrong_more": max(0, len(newest) - INVALID_VERSIONS_MAX)}
 
 
-def _list_stop_statuses(core: CoalitionCore, decision: str) -> list[str]:
-    permits = core.record_set.get_all([bytes.fromhex(decision)], Permit)
-    return sorted({stop.status for permit in permits for stop in list_permit_stops(core, permit)})
+def _describe_permit_use(core: CoalitionCore, decision: str) -> Json:
+    """Return the stops that a step reported under a permit, and whether its intent has a later decision."""
+    if (permit := core.record_set.get(bytes.fromhex(decision), Permit)) is None:
+        return {"stopped": [], "is_replaced": False}
+    intent = core.record_set.get(permit.body.intent, Intent)
+    latest = find_latest_decision(core, intent) if intent is not None else None
+    return {
+        "stopped": sorted({stop.status for stop in list_permit_stops(core, permit)}),
+        "is_replaced": latest is not None and latest.id != permit.id,
+    }
 
 
 def build_decided_view(core: CoalitionCore) -> Json:
@@ -188,7 +195,7 @@ def build_decided_view(core: CoalitionCore) -> Json:
     older = len(list_recent_records(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
     return {
         "rows": [
-            {**row, "stopped": _list_stop_statuses(core, row["decision"])}
+            {**row, **_describe_permit_use(core, row["decision"])}
             for row in intents_and_decisions.list_recent_decisions(core, DECIDED_MAX)
         ],
         "older": older,

@@ -113,7 +113,7 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
     stage.story.print_message(
         "The agent has a permit for drafts/simulation, and its SQL statement is running. The operator"
         " suspends the agent, and these members acknowledge the suspension:"
-        f" {', '.join(cast.titles[member] for member in members)}. The statement stops ->"
+        f" {', '.join(cast.titles[member] for member in members)}. The call fails ->"
         f" {_format_outcome(result)}. Its result is {'kept' if files or result['version'] else 'discarded'}."
     )
     stage.story.record_check(

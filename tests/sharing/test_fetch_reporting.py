@@ -22,6 +22,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.node.web_ui.overview import OverviewBuilder
+from comity.node.web_ui.views import build_decided_view
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import run_comity as command
 from in_process_nodes import create_signing_context
@@ -32,10 +33,12 @@ from shifted_clock import ShiftedClock
 from study_coalitions import (
     INSTITUTE,
     NORTH,
+    SMALL_GROUPS,
     SOUTH,
     back_up_node,
     build_asset_rule,
     build_policy_toml,
+    create_clinic_and_institute,
     wait_until_truthy,
 )
 
@@ -59,26 +62,43 @@ def report(study, name, *words):
 
 
 @pytest.fixture
-def exits(here, monkeypatch):
-    """Returns the recipients of copies on the clinic's first page."""
-    begin, services = CoalitionService.__init__, {}
+def call_clinic(here, monkeypatch):
+    """Return a function that awaits `function(service)` in the clinic's node, for the coalition that it loaded last."""
+    initialize, services = CoalitionService.__init__, {}
 
-    def begun(service, core, runner):
-        begin(service, core, runner)
+    def initialize_and_save(service, core, runner):
+        initialize(service, core, runner)
         services[core.identity.member] = service
 
-    def listed():
-        service = services[NORTH]
-        answer = trio.from_thread.run(
-            run_generator_incrementally,
-            service,
-            OverviewBuilder().compute_overview(service.core),
-            trio_token=here._token,
-        )
-        return [way["to"] for way in answer["left"] if way["how"] == "copy"]
+    monkeypatch.setattr(CoalitionService, "__init__", initialize_and_save)
+    return lambda function: trio.from_thread.run(function, services[NORTH], trio_token=here._token)
 
-    monkeypatch.setattr(CoalitionService, "__init__", begun)
-    return listed
+
+async def compute_overview(service):
+    return await run_generator_incrementally(service, OverviewBuilder().compute_overview(service.core))
+
+
+@pytest.fixture
+def exits(call_clinic):
+    """Return a function that lists the recipients of copies in the clinic's overview."""
+    return lambda: [row["to"] for row in call_clinic(compute_overview)["left"] if row["how"] == "copy"]
+
+
+def test_overview_gives_only_the_real_cause_of_a_withheld_copy(here, call_clinic):
+    study, partition = create_shared_study(here), comity.Asset("released", partition="a")
+    study.release(1, partition)
+    study.north.comity("share", "released", "--stop", "--partition", "a")
+    study.release(2, partition)
+    (stop,) = call_clinic(compute_overview)["stopped"]
+    assert (stop["stage"], [cause["code"] for cause in stop["causes"]]) == ("copy", ["asset_not_shared"])
+
+
+def test_decision_list_marks_a_permit_that_was_narrowed(here, call_clinic):
+    north, _ = create_clinic_and_institute(here, build_asset_rule("released", SMALL_GROUPS))
+    north.make("secret_patients")
+    north.step("released", "secret_patients")
+    rows = call_clinic(lambda service: service.call(build_decided_view, service.core))["rows"]
+    assert sorted(row["is_replaced"] for row in rows) == [False, True]
 
 
 def assert_no_copy_is_due(*texts):

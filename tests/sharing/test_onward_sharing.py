@@ -116,6 +116,12 @@ def test_restriction_follows_owners_current_recipient_list(here):
         assert bool(list_obstacles(study, version)) == is_blocked
 
 
+def test_sharing_again_without_recipients_warns_that_the_restriction_is_gone(here):
+    study, _ = start(here)
+    outputs = [study.north.run_for_output("share", "released") for _ in range(2)]
+    assert ["removed the restriction" in " ".join(output.split()) for output in outputs] == [True, False]
+
+
 def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(here):
     study, south = start(here)
     study.release()

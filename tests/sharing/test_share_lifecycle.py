@@ -143,6 +143,19 @@ def test_removed_or_wiped_asset_is_reported_only_where_it_was_written(study, ins
     assert (count_files(study, "old"), run(study, instance, define("new"))) == (0, [])
 
 
+def test_warning_about_a_renamed_asset_lists_its_stopped_partitions(study, instance):
+    keys = ["served", "retracted"]
+    study.north.comity("share", "former")
+    for key in keys:
+        run(study, instance, define("former", dg.StaticPartitionsDefinition(keys)), partition=key)
+    study.north.comity("share", "former", "--stop", "--partition", "retracted")
+    (command,) = run(study, instance, define("renamed"))
+    messages = (entry.user_message for entry in instance.all_logs(instance.get_runs(limit=1)[0].run_id))
+    (warning,) = (message for message in messages if shlex.join(command) in message)
+    assert [repr(key) in warning for key in keys] == [False, True]
+    study.north.comity(*command)
+
+
 def test_listing_is_requested_once_per_run_and_limited_to_the_callers_scope(study):
     study.north.comity("share", "listed")
     study.release(1, "listed")

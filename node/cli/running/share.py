@@ -91,6 +91,7 @@ def share(
     client = NodeClient.from_directory(at.load_signing_context().home.path, "operator").with_coalition(
         at.coalition
     )
+    before = share_client.list_shares(client) if asset and not (to or stop or partition) else []
     if partition:
         states = _update_partitions(client, PartitionShareRequest(asset, partition, stop))
     elif asset:
@@ -98,6 +99,7 @@ def share(
     else:
         states = share_client.list_shares(client)
     lines = [line for state in states for line in ("", *_format_share(state))][1:]
+    lines += _format_lifted_restrictions(before, states)
     if stop:
         lines.append("Partners keep any data that they have already fetched.")
     empty_message = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
@@ -117,6 +119,18 @@ def _update_partitions(client: NodeClient, request: PartitionShareRequest) -> li
             "--partition requires a node that runs Comity 0.7.0 or later. Nothing was changed. Upgrade and"
             " restart the node, and run the command again."
         ) from exc
+
+
+def _format_lifted_restrictions(before: list[ShareState], after: list[ShareState]) -> Iterator[str]:
+    """Warn if a command without options, which is easily mistaken for a status query, has widened a share."""
+    unrestricted = {(state.asset, state.coalition) for state in after if not state.is_restricted}
+    for state in before:
+        if state.is_restricted and state.recipients and (state.asset, state.coalition) in unrestricted:
+            members = ", ".join(recipient.member for recipient in state.recipients)
+            yield (
+                f"Warning: This command removed the restriction to {members}, so all members of {state.coalition} are"
+                " now recipients, and may pass the data on. To view shares without changing them, omit the asset."
+            )
 
 
 def _format_stopped_partitions(state: ShareState) -> Iterator[str]:

@@ -20,7 +20,7 @@ export function chart(days, since) {
   const line = Math.max(...rows.map((each) => length(each.full) + length(each.parts)));
   const width = rows.length * (WIDTH + GAP) - GAP;
   const height = line + 1 + length(most("below"));
-  const said = `Requests in the last ${rows.length} days: ${told(sum)}.`;
+  const said = `Decisions in the last ${rows.length} days: ${told(sum)}.`;
   const bars = rows.map((each, i) => {
     const bar = (name, y) => shape("rect", { class: name === "below" ? "refusals" : name, x: i * (WIDTH + GAP), y, width: WIDTH, height: length(each[name]) });
     const top = line - length(each.full);
@@ -33,6 +33,7 @@ export function chart(days, since) {
     { class: "card", id: "chart" },
     el("p", {}, said),
     since ? el("p", { class: "quiet" }, `Before ${day(since)}, "allowed" includes "partly allowed", because your node has not finished counting those days.`) : null,
+    el("p", { class: "quiet" }, "A request has several decisions if its permit was renewed, or narrowed to what all of your policies allow."),
     drawing,
     el("p", { class: "ends" }, el("span", {}, day(rows[0].at)), el("span", {}, "Above the line: allowed, with partly allowed on top. Below: refused, blocked, or failed."), el("span", {}, day(rows.at(-1).at))),
     folded(

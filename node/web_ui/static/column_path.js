@@ -32,7 +32,7 @@ const STOPS = {
   removed: ["records removed", "Your node no longer has some of the records for this step or its inputs, so masks and sources may be missing. The records may have been pruned, erased, or lost in a restore."],
   partner_missing: ["records missing", "Your node lacks some of the records for this step or its inputs, so masks and sources may be missing. The partner that has them may be offline, or they may have been pruned or erased."],
   partner_private: ["records not shared", "The partner's step read data whose records the partner doesn't share with your organization."],
-  no_source: ["no source known", "No source is known. The step may have computed or renamed the column. Records usually omit a rename if the source column has no class, or if its name must not reach partners. No column with this name was found in the step's inputs: "],
+  no_source: ["no source known", "No source is known. The step may have computed or renamed the column. Records usually omit a rename if the source column has no class, if the policy already classifies or exempts the new column, or if the source's name must not reach partners. No column with this name was found in the step's inputs: "],
   source_not_found: ["source not found", "The step reported these source columns, but Comity didn't find them in its inputs' records: "],
   older_rows: ["may have older rows", "The table may also contain rows from earlier runs, which may have had other sources."],
   limit: ["limit reached", "This page's limit was reached, so some input versions were not followed, and their masks and sources may differ. To continue, select a source column, or search for one of its partitions."],

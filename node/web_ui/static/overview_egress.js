@@ -12,7 +12,7 @@ const HOW = {
   ],
   copy: ({ to }) => [to === "*" ? "All partners" : to, "Received a copy"],
   answer: ({ to }) => [to, "Received responses to pooled queries"],
-  use: ({ to }) => [to, "Requested a step that may have read the asset"],
+  use: ({ to, is_copied: isCopied }) => [to, "Requested a step that may have read the asset", ...(isCopied ? [] : ["Your node recorded no delivery with these columns in this period"])],
   agent: ({ to }) => [subject(to, "agent"), "Was granted query access"],
   effect: () => ["Not recorded", "The step declares an external side effect, such as sending a message"],
 };

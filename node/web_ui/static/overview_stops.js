@@ -10,7 +10,7 @@ const STAGES = {
   check: "by a check outside the vote",
   vote: "by a vote that allowed the step's other outputs",
   step: "after the vote, according to the step's own report",
-  copy: "from being copied to a partner",
+  copy: "from being copied to a partner, after it was written",
   unlisted: "on days with too many different stops to list",
 };
 
@@ -24,7 +24,7 @@ export function stopsSection(data) {
     el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "block")}, ${counted(failed, "failure")}, and ${counted(data.refused_count, "request")} refused by vote.`),
     Object.entries({ blocked: "Blocked", failed: "Failed" }).map(([status, title]) => {
       const cells = data.stopped.filter((entry) => entry.status === status).map((entry, index) => [outputs(data, entry, `${status}-${index}`), outcome(entry), causes(entry)]);
-      return cells.length > 0 && [el("h3", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why the step stopped"], cells, cells.length)];
+      return cells.length > 0 && [el("h3", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why"], cells, cells.length)];
     }),
     data.stopped_count > data.stopped.length ? el("p", {}, `Additional rows not shown: ${(data.stopped_count - data.stopped.length).toLocaleString()}.`) : null,
     refusals.length ? el("h3", {}, "Refused by vote") : null,
@@ -52,6 +52,6 @@ function outcome({ status, stage, count, at, run }) {
 }
 
 function causes({ causes: listed, stage }) {
-  if (!listed.length) return stage === "step" ? "The step ended before it recorded this output. Its code may have raised an error, or dbt may have skipped the model after an upstream one was blocked." : "not listed";
+  if (!listed.length) return stage === "step" ? "The step ended before it recorded this output. Its code may have raised an error." : "not listed";
   return listed.map(({ code, meaning }) => el("div", {}, codeName(code), " ", withCode(meaning)));
 }

@@ -34,7 +34,7 @@ export async function decided() {
             {},
             el("a", { href: `#/why/${row.decision}`, id: `d-${row.decision.slice(0, 16)}` }, row.slots.length ? made(row.slots, row.member) : "a request unknown to your node"),
           ),
-          el("p", { class: "who" }, badge(row.outcome), row.stopped.map((status) => [" ", stopBadge(status)]), ` ${row.member}, `, time(row.t)),
+          el("p", { class: "who" }, badge(row.outcome), row.stopped.map((status) => [" ", stopBadge(status)]), row.is_replaced ? [" ", badge("other", "replaced by a later decision")] : null, ` ${row.member}, `, time(row.t)),
         ),
       ),
       said.older ? el("p", {}, "Older decisions are not listed. To find one, search for the asset on the ", el("a", { href: "#/why", id: "to-why" }, "Why"), " tab.") : null,

@@ -120,7 +120,7 @@ async def test_audit_mode_uses_are_still_reported_after_audit_mode_ends(
 
     assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
     assert "read dishes and wrote menu." in unknown("dishes")
-    assert "Some assets were in audit mode until 20" in unknown("plain/shifts")
+    assert "Some assets were in audit mode at least until 20" in unknown("plain/shifts")
     assert "audit mode" not in unknown("plain/shifts", ended + 1)
 
 

@@ -205,7 +205,7 @@ async def test_decisions_are_charted_by_day(screen, houses):
         return page.locator("#chart").inner_text()
 
     said = await screen.run_in_first_tab(look)
-    assert "Requests in the last 90 days: 2 allowed, 1 partly allowed, 1 refused." in said
+    assert "Decisions in the last 90 days: 2 allowed, 1 partly allowed, 1 refused." in said
     # Midnight may pass between the steps.
     _, *days = (line.split("\t")[1:] for line in said.splitlines() if line.count("\t") == 3)
     assert [sum(map(int, column)) for column in zip(*days, strict=True)] == [2, 1, 1]
