@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.stopped_steps import StopKind, StoppedStep, iter_stopped_steps
-from comity.node.messages.catalog import find_catalog_entry
+from comity.node.messages.catalog import Family, find_catalog_entry
 from comity.node.store.rows import DAY_S
 from comity.node.views.intents_and_decisions import build_decision_summary, build_intent_details
 from comity.node.views.paging import LISTED_MAX, list_recent_records
@@ -67,6 +67,6 @@ def _describe_causes(kind: StopKind) -> list[dict[str, str]]:
     if kind.stage == "copy":
         # Beside other causes, this code only marks a stop as a withheld copy.
         codes = tuple(code for code in codes if code != "copy_undecided") or codes
-    family = "cause" if kind.stage == "vote" else "node" if kind.stage == "copy" else "bridge"
+    family: Family = "cause" if kind.stage == "vote" else "node" if kind.stage == "copy" else "bridge"
     entries = ((code, find_catalog_entry(code, family) or find_catalog_entry(code)) for code in codes)
     return [{"code": code, "meaning": entry.meaning if entry is not None else ""} for code, entry in entries]
