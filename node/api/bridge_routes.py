@@ -6,7 +6,6 @@ They cover intents, audit mode, reads, starts, results, checks, copies, and part
 from __future__ import annotations
 
 import contextlib
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
@@ -339,7 +338,7 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
 
     since = at.compute_first_sent_time()
     responses = [await at.service.call(check_inputs_and_start, body)]
-    with suppress(RequestRefusedError):
+    with contextlib.suppress(RequestRefusedError):
         for previous, request in pairwise([body, *body.following[:FOLLOWING_STARTS_MAX]]):
             if len(responses[-1].also) < len(previous.also):
                 break
