@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias
+from importlib import import_module
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.client.evidence_schemas import StepMeasurement as StepMeasurement  # noqa: PLC0414
@@ -863,3 +864,28 @@ TableReadForm = TableReadRequest
 TableReadAnswer = TableReadResponse
 FailureForm = FailureRequest
 FailureAnswer = FailureResponse
+
+_MOVED_NAMES: Final = (
+    "AssetWeight",
+    "ExplainAnswer",
+    "ExplainResponse",
+    "PartnerAsset",
+    "VerificationAnswer",
+    "VerificationForm",
+    "VerificationRequest",
+    "VerificationResponse",
+    "WeightComponent",
+    "WithdrawalAnswer",
+    "WithdrawalForm",
+    "WithdrawalRequest",
+    "WithdrawalResponse",
+)
+"""The names that earlier releases defined here. They are imported on first use, because steps don't need them."""
+
+# Type checkers would accept any name from a module that has this function.
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name in _MOVED_NAMES:
+            return getattr(import_module("comity.node.client.command_schemas"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -131,7 +131,7 @@ def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
     file = node.home / "protected-relations.jsonl"
     content = file.read_bytes()
     file.unlink()
-    assert list_causes() == ["config_wrong"]
+    assert list_causes() == ["node_not_running"]
     assert shop.query("from feed") == [(1, "hidden")]
     shop.harness.start(node)
     assert file.read_bytes() == content
