@@ -9,6 +9,7 @@ import shlex
 import pytest
 
 from comity.node.client import NodeError
+from comity.node.client.audit_client import AuditClient
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import issue_worker_token
@@ -131,6 +132,8 @@ def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
         assert commands > 20
         for member, began in zip(members, started, strict=True):
             follow_messages(member, [])
+            # A cosignature that was on its way when the clock jumped looks days old until the node asks again.
+            assert AuditClient(member.reader("study")).request_cosignatures()["problems"] == {}
             status = member.reader("study").get_status()
             assert (status["started"], [row for row in status["problems"] if row["check"] != "disk"]) == (
                 began,
