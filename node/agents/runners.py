@@ -129,8 +129,8 @@ class RunnerManager:
             await trio.sleep_forever()
         finally:
             for runner in self._runners.values():
-                # A thread may still be reading a busy runner's response.
-                runner.program.kill() if runner.lock.locked() else runner.close()
+                runner.program.shut_down()
+                runner.close()
 
     async def run_job(self, credential: str, job: Job) -> JobResult:
         """Run a job in the subprocess that belongs to a credential, after any queued jobs, and return the result.

@@ -70,7 +70,7 @@ class UploadReceiver:
                 ):
                     self._process.close()
         finally:
-            self._process.kill() if self._process_lock.locked() else self._process.close()
+            self._process.shut_down()
 
     async def receive_part(
         self,

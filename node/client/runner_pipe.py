@@ -11,8 +11,8 @@ from __future__ import annotations
 import contextlib
 import os
 import selectors
-import signal
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -325,12 +325,13 @@ class JobProcessError(ComityError):
 class JobProcess:
     """A subprocess that reads one JSON job per line and writes one JSON result per line.
 
-    The first job starts the process. Only one thread may run jobs on it.
+    The first job starts the process. Only one thread may run jobs on it, but any thread may shut it down.
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command, self._environment = command, environment
         self._process: subprocess.Popen[bytes] | None = None
+        self._lock, self._is_shut_down = threading.RLock(), False
 
     def run_job(self, job: object, timeout_s: float, is_canceled: Callable[[], bool]) -> JobResult:
         """Send a job to the subprocess and wait for the result. Kill the process as soon as `is_canceled` returns true.
@@ -340,7 +341,8 @@ class JobProcess:
                 result.
         """
         try:
-            line = self._send_and_receive(msgspec.json.encode(job), timeout_s, is_canceled)
+            with self._lock:
+                line = self._send_and_receive(msgspec.json.encode(job), timeout_s, is_canceled)
             return msgspec.json.decode(line, type=JobResult)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
@@ -349,18 +351,28 @@ class JobProcess:
             ) from exc
 
     def start(self) -> None:
-        """Start the subprocess, unless it is running."""
-        if self._process is None or self._process.poll() is not None:
-            self.close()
-            self._process = subprocess.Popen(  # noqa: S603  # the command is Comity's own
-                self._command,
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                env=self._environment,
-                cwd="/",
-                start_new_session=True,
-            )
+        """Start the subprocess, unless it is running.
+
+        Raises:
+            `OSError`: if it can't be started, or after `shut_down`.
+        """
+        with self._lock:
+            if self._is_shut_down:
+                raise InterruptedError("the node is stopping")
+            if self._process is None or self._process.poll() is not None:
+                self.close()
+                self._process = self._spawn()
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(  # noqa: S603  # the command is Comity's own
+            self._command,
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=self._environment,
+            cwd="/",
+            start_new_session=True,
+        )
 
     def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
         self.start()
@@ -372,7 +384,7 @@ class JobProcess:
             selector.register(process.stdin, selectors.EVENT_WRITE)
             while not received.endswith(b"\n"):
                 events = selector.select(POLL_INTERVAL_S)
-                if is_canceled():
+                if self._is_shut_down or is_canceled():
                     raise InterruptedError("the job was canceled")
                 if time.monotonic() >= deadline:
                     raise TimeoutError("the job timed out")
@@ -387,19 +399,17 @@ class JobProcess:
                         raise EOFError("the process exited without a result")
         return received
 
-    def kill(self) -> None:
-        """Kill the subprocess. This is safe to call from any thread."""
-        process = self._process
-        if process is not None and process.poll() is None:
-            with contextlib.suppress(OSError):
-                os.kill(process.pid, signal.SIGKILL)
+    def shut_down(self) -> None:
+        """Kill the subprocess and never start it again. A job that another thread is running fails."""
+        self._is_shut_down = True
+        self.close()
 
     def close(self) -> int | None:
         """Kill the subprocess and return its exit status, or `None` if there is no process."""
-        self.kill()
-        process, self._process = self._process, None
-        if process is None:
-            return None
-        with contextlib.suppress(OSError), process:
-            pass
-        return process.returncode
+        with self._lock:
+            process, self._process = self._process, None
+            if process is None:
+                return None
+            with contextlib.suppress(OSError), process:
+                process.kill()
+            return process.returncode

@@ -18,19 +18,17 @@ _READ_AT_STARTUP = ("PYTHONPATH", "PYTHONHASHSEED", "TZ", "LANG", "LC_ALL")
 
 
 class _ForkedJobProcess(JobProcess):
-    def start(self) -> None:
+    def _spawn(self) -> Any:
         if self._command[:3] != [sys.executable, "-P", "-m"] or any(
             self._environment.get(name) != SINGLE_THREADED_ENV.get(name) for name in _READ_AT_STARTUP
         ):
-            super().start()
-        elif self._process is None or self._process.poll() is not None:
-            self.close()
-            process: Any = ComityProcess(
-                self._command[2:], self._environment, stdin=PIPE, stdout=PIPE, alone=True, folder=Path("/")
-            )
-            # Jobs are written as bytes, without buffering.
-            process.stdin = process.stdin.detach().detach()
-            self._process = process
+            return super()._spawn()
+        process: Any = ComityProcess(
+            self._command[2:], self._environment, stdin=PIPE, stdout=PIPE, alone=True, folder=Path("/")
+        )
+        # Jobs are written as bytes, without buffering.
+        process.stdin = process.stdin.detach().detach()
+        return process
 
 
 def install_forked_runners() -> None:
