@@ -99,6 +99,10 @@ def file_group(item: pytest.Item) -> str:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if is_whole(item.config):
+        from huge_pages import keep_memory_in_huge_pages
+
+        keep_memory_in_huge_pages()
     for mark in item.iter_markers("thorough") if not THOROUGH else ():
         pytest.skip(f"{mark.args[0]}: set COMITY_THOROUGH=1")
 

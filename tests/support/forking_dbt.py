@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import gc
 import hashlib
 import importlib
@@ -30,12 +31,14 @@ import jinja2
 from dbt.adapters.duckdb.connections import DuckDBConnectionManager
 from dbt.adapters.factory import FACTORY
 from dbt.cli.main import cli, dbtRunner
+from dbt.clients import jinja_static
 from dbt_common.tests import enable_test_caching
 
 from comity.steps.dbt.__main__ import main
 
 sys.path.insert(0, str(Path(__file__).parent))
 from forking_comity import _serve_fork_requests
+from shortcuts import cache_package_measurement, skip_dbt_stack_inspection
 
 # dbt imports every module on the path whose name starts with `dbt_`, and ours would import Dagster.
 del sys.path[0]
@@ -47,6 +50,7 @@ PRELOADED_MODULES = (
     "comity.node.sql_tracing.tracing",
     "comity.steps.dbt_command.command",
     "comity.steps.enforcement.restriction",
+    "pydantic.type_adapter",
     "sqlglot.dialects.duckdb",
     "sqlglot.dialects.postgres",
     "sqlglot.dialects.snowflake",
@@ -143,6 +147,10 @@ if __name__ == "__main__":
         importlib.import_module(module)
     # This makes dbt cache each parsed macro by its text.
     enable_test_caching()
+    # dbt would create a Jinja environment for each of 500 macros, and use it only to parse.
+    jinja_static.get_environment = functools.cache(jinja_static.get_environment)
+    skip_dbt_stack_inspection()
+    cache_package_measurement()
     _warm_up_dbt()
     gc.collect()
     _wait_for_threads_to_exit()

@@ -12,7 +12,9 @@ import contextlib
 import functools
 import itertools
 import os
+import pickle
 import sys
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -25,6 +27,7 @@ from comity.node.coalition import coalition_file
 from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
+TOML_DOCUMENTS_MAX, TOML_CHARS_MAX = 256, 65_536
 _TESTS = f"{Path(__file__).resolve().parents[1]}/"
 _SENTINEL_MODULE = "_before_the_tests"
 
@@ -33,6 +36,7 @@ def install_shortcuts() -> None:
     """Patch Comity and its dependencies to cache repeated work. Call this once, after all imports."""
     _skip_preloaded_modules()
     _cache_package_record_digests()
+    _cache_toml_documents()
     _cache_test_source_listings()
     _skip_checks_of_own_environment()
     # The production cache holds two coalition files, but a test runs many nodes in one process.
@@ -40,12 +44,31 @@ def install_shortcuts() -> None:
         coalition_file._parse_coalition_file_cached.__wrapped__
     )
     cedarpy.policies_to_json_str = functools.lru_cache(1_024)(cedarpy.policies_to_json_str)
-    if flags := sys.modules.get("dbt_common.behavior_flags"):
-        # For a log label, each dbt adapter would search all loaded modules for every frame on the stack.
-        flags.BehaviorFlagRendered._default_source = staticmethod(lambda: "Unknown")
+    skip_dbt_stack_inspection()
     # Ed25519 is deterministic, and all nodes in a test verify the same records. Failed verifications are not cached.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
+
+
+def skip_dbt_stack_inspection() -> None:
+    """For a log label, each dbt adapter would search all loaded modules for every frame on the stack."""
+    if flags := sys.modules.get("dbt_common.behavior_flags"):
+        flags.BehaviorFlagRendered._default_source = staticmethod(lambda: "Unknown")
+
+
+def cache_package_measurement() -> None:
+    """Hash the installed packages in a fork server, so that the processes that it forks don't have to."""
+    _cache_package_record_digests()
+    measurement.measure_distributions(sys.path)
+
+
+def _cache_toml_documents() -> None:
+    """Parse each settings file once, instead of in every command. Each caller gets its own copy of the values."""
+    parse = tomllib.loads
+    parse_once = functools.lru_cache(TOML_DOCUMENTS_MAX)(lambda text: pickle.dumps(parse(text)))
+    tomllib.loads = lambda text, /, **options: (
+        parse(text, **options) if options or len(text) > TOML_CHARS_MAX else pickle.loads(parse_once(text))  # noqa: S301  this process wrote the bytes
+    )
 
 
 def _skip_preloaded_modules() -> None:
