@@ -2,6 +2,7 @@
 
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import trio
 import trio.testing
 
 from comity.node.agents import runners
-from comity.node.client.runner_pipe import JobProcess
+from comity.node.client.runner_pipe import JobProcess, JobProcessError
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from study_coalitions import NORTH, run_study_harness
@@ -73,3 +74,15 @@ async def test_stopping_leaves_no_process_and_no_extracts(home, monkeypatch, mom
     assert all(process.returncode is not None and process.stdout.closed for process in processes)
     assert len(processes) == (moment != "before the job")
     assert not extract.parent.exists()
+
+
+def test_shutdown_interrupts_job_that_nobody_cancels():
+    process = JobProcess([sys.executable, "-S", "-c", ANSWER_UNLESS_SLOW], {})
+    is_waiting = threading.Event()
+    with ThreadPoolExecutor() as threads:
+        # The job polls for cancellation while it waits, and `set` returns `None`, so it is never canceled.
+        job = threads.submit(process.run_job, "slow", 20, is_waiting.set)
+        assert is_waiting.wait(30)
+        process.shut_down()
+    assert isinstance(job.exception(), JobProcessError)
+    assert not job.exception().timed_out
