@@ -14,6 +14,7 @@ import functools
 import gc
 import hashlib
 import importlib
+import json
 import marshal
 import os
 import shutil
@@ -119,6 +120,11 @@ def _cache_compiled_templates(folder: Path) -> None:
     jinja2.Environment.compile = compile_with_cache
 
 
+def _dump_json_at_once(value: Any, file: Any, **options: Any) -> None:
+    """Write what `json.dump` would, but with the encoder that is written in C, which `json.dump` never uses."""
+    file.write(json.dumps(value, **options))
+
+
 def _run_program(program: str, arguments: list[str]) -> None:
     if program == "comity":
         # The CLI reconfigures its streams, which fails on a pipe if the server's own streams were seekable.
@@ -149,6 +155,7 @@ if __name__ == "__main__":
     enable_test_caching()
     # dbt would create a Jinja environment for each of 500 macros, and use it only to parse.
     jinja_static.get_environment = functools.cache(jinja_static.get_environment)
+    json.dump = _dump_json_at_once
     skip_dbt_stack_inspection()
     cache_package_measurement()
     _warm_up_dbt()
