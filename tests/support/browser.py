@@ -63,9 +63,7 @@ class BrowserSession:
 
     async def open_tab(self) -> Page:
         """Open another tab in the same session."""
-        page = await _run_in_thread(self._thread, self.context.new_page)
-        _collect_errors(page, self.errors)
-        return page
+        return await _run_in_thread(self._thread, lambda: _open_page(self.context, self.errors))
 
     async def run_in_tab(self, page: Page, work: Callable[[Page], T]) -> T:
         """Call `work` with the tab `page` in the browser's thread, and return the result."""
@@ -83,10 +81,13 @@ async def _run_in_thread(thread: ThreadPoolExecutor, work: Callable[[], T]) -> T
     return await trio.to_thread.run_sync(future.result)
 
 
-def _collect_errors(page: Page, errors: list[str]) -> None:
+def _open_page(context: BrowserContext, errors: list[str]) -> Page:
+    """Open a tab whose errors are appended to `errors`. Call this in the browser's thread."""
+    page = context.new_page()
     page.set_default_timeout(DEADLINE_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+    return page
 
 
 @dataclass
@@ -103,9 +104,7 @@ class SharedBrowser:
 
         def open_context() -> tuple[BrowserContext, Page]:
             context = self.browser.new_context(**options)
-            page = context.new_page()
-            _collect_errors(page, errors)
-            return context, page
+            return context, _open_page(context, errors)
 
         context, page = self.thread.submit(open_context).result()
 

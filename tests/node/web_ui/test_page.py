@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from base64 import b64decode, b64encode
@@ -455,6 +456,14 @@ async def test_second_tab_does_not_create_second_key(screen, alone):
     made = await generate_browser_key(screen)
     assert json.loads(await screen.run_in_tab(second, make_another)) == made
     assert screen.errors == []
+
+
+async def test_second_tab_opens_after_another_test_has_used_asyncio(screen):
+    """`asyncio.run` leaves this thread without an event loop, which Playwright needs if it is called from here."""
+    asyncio.set_event_loop(None)
+    second = await screen.open_tab()
+    await screen.run_in_tab(second, lambda page: page.evaluate("console.error('from the second tab')"))
+    await screen.wait_until(lambda _: screen.errors == ["from the second tab"])
 
 
 @pytest.mark.parametrize("lacks", ["crypto.subtle.generateKey", "structuredClone"])
