@@ -122,9 +122,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Freeze the imported objects, which are long-lived, so that the garbage collector doesn't keep scanning them."""
     from forked_runners import install_forked_runners
+    from node_barrier import install_barrier
     from shortcuts import install_shortcuts
 
     install_forked_runners()
+    install_barrier()
     install_shortcuts()
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)

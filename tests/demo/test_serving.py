@@ -27,6 +27,7 @@ from demo_main.stage import DemoState
 from demo_main.story import DemoReporter
 from in_process_nodes import create_coalition, create_short_temp_dir, run_connected_nodes
 from memory_coalition import NORTH, SOUTH
+from node_barrier import UNTIL_SETTLED_S
 
 DIGEST = "00" * 32
 MEASURED = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
@@ -84,7 +85,7 @@ async def test_officer_approves_from_cli_without_browser(
         north, south = houses[NORTH], houses[SOUTH]
         await publish_automation_credential(north)
         asked = await submit_step(
-            north, build_step_request("pooled", context=MEASURED, purpose=PURPOSE, wait_s=0.5)
+            north, build_step_request("pooled", context=MEASURED, purpose=PURPOSE, wait_s=UNTIL_SETTLED_S)
         )
         assert asked.outcome == "defer"
         stage = stage_at(place, io.StringIO())

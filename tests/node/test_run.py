@@ -53,6 +53,7 @@ from in_process_nodes import (
 from manual_clock import ManualClock
 from memory_coalition import NORTH, SOUTH, MemoryCoalition
 from memory_store import MemoryStore
+from node_barrier import UNTIL_SETTLED_S
 from virtual_time_nodes import InlineRunner, create_standalone_core
 from waiting import PollTimer
 
@@ -384,11 +385,7 @@ async def restart_and_compare(here: NodeGroup, homes: dict[str, NodeDirectory]) 
         await house.wait_for_members(4)
     await publish_automation_credential(north, classes=("agent",))
     form = build_step_request("pooled", outputs=[OutputSpec("pooled")], wait_s=DEADLINE_S)
-    deferred = await north.call_api(lambda client: client.submit_step(replace(form, wait_s=0.5)))
-    intent, wait = deferred.intent, PollTimer(DEADLINE_S)
-    while deferred.outcome == "held":
-        await wait.pause_async(deferred)
-        deferred = await north.call_api(lambda client: client.get_step(intent))
+    deferred = await north.call_api(lambda client: client.submit_step(replace(form, wait_s=UNTIL_SETTLED_S)))
     permitted = await north.call_api(
         lambda client: client.submit_step(replace(form, step="a", outputs=[OutputSpec("plain/a")]))
     )

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
+from node_barrier import UNTIL_SETTLED_S
 from organizations import OrganizationProcess
 from ports import find_free_ports
 from study_coalitions import INSTITUTE, StudyHarness, StudyMember, build_policy_toml, wait_until_truthy
@@ -164,7 +165,7 @@ def describe_causes(answer):
 
 def find_missing_voucher_causes(member, output, *inputs):
     """Submit a step, and return its causes if it is deferred or held for a missing voucher, or `{}` otherwise."""
-    response = member.step(output, *inputs, wait_s=0.3)
+    response = member.step(output, *inputs, wait_s=UNTIL_SETTLED_S)
     return (
         describe_causes(response)
         if response.outcome in ("defer", "held") and "voucher_missing" in describe_causes(response)

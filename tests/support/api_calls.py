@@ -25,7 +25,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
 from memory_coalition import NORTH
-from waiting import submit_for_votes
+from node_barrier import settle_async
 
 CODE_DIGEST = sha256(b"code").hex()
 SOLO = (NORTH,)
@@ -65,7 +65,9 @@ async def create_approver(house: InProcessNode, key: Path, *classes: str) -> str
 
 
 async def submit_record(house: InProcessNode, record: SignedRecord) -> Any:
-    return await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+    response = await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+    await settle_async()
+    return response
 
 
 def build_step_request(output: str, *inputs: str, **changes: Any) -> StepRequest:
@@ -83,7 +85,9 @@ def build_step_request(output: str, *inputs: str, **changes: Any) -> StepRequest
 
 
 async def submit_step(house: InProcessNode, form: StepRequest) -> StepResponse:
-    return await house.call_api(lambda client: submit_for_votes(client, form))
+    response = await house.call_api(lambda client: client.submit_step(form))
+    await settle_async()
+    return response
 
 
 async def materialize_output(
@@ -113,6 +117,7 @@ async def materialize_output(
         columns_withheld=withheld,
     )
     recorded = await house.call_api(lambda client: client.record_materialization(request))
+    await settle_async()
     return recorded.sidecar
 
 

@@ -41,6 +41,7 @@ from in_process_nodes import (
     run_connected_nodes,
 )
 from memory_coalition import NORTH, SOUTH, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from waiting import PollTimer
 
 DIGEST = sha256(b"measured").hex()
@@ -166,7 +167,9 @@ async def _simulate_activity(made: AuditScenario) -> None:
     officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
     await made.submit_named_step("refused", "forbidden/x")
     for name in ("approved", "declined", "withdrawn", "waiting"):
-        await made.submit_named_step(name, "pooled", "patients", code=sha256(name.encode()).hex(), wait_s=0.3)
+        await made.submit_named_step(
+            name, "pooled", "patients", code=sha256(name.encode()).hex(), wait_s=UNTIL_SETTLED_S
+        )
     await run_cli(
         north, "approve", made.intents["declined"], *officer, "--yes", "--decline", MALICIOUS_REASON
     )

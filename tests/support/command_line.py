@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from comity.node.cli.app import app
 from comity.node.cli.terminal.commands import _USAGE_ERROR
 from comity.node.os_utils import process_lock
+from node_barrier import settle
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,11 @@ def get_root_command() -> Any:
 
 
 def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
-    """Run a `comity` command in this process, and assert that it exits with `status` unless `status` is `None`."""
+    """Run a `comity` command in this process, and assert that it exits with `status` unless `status` is `None`.
+
+    In-process nodes settle before and after the command, so it sees what earlier calls did, and so do later calls.
+    """
+    settle()
     command, exit_code = get_root_command(), None
     with CliRunner().isolation(env={"COMITY_HOME": None}) as (output, errors, _):
         try:
@@ -55,6 +60,7 @@ def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
             output.getvalue().decode(),
             errors.getvalue().decode(),
         )
+    settle()
     assert status is None or result.status == status, (arguments, result)
     return result
 

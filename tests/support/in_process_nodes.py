@@ -39,6 +39,7 @@ from comity.node.signing.context import SigningContext, make_passphrase_reader
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from memory_coalition import FOUR_MEMBERS, build_policy_body, build_taxonomy_body
 from memory_network import MemoryNetwork, MemoryTransport
+from node_barrier import settle_async, track_activity
 from waiting import PollTimer
 
 T = TypeVar("T")
@@ -146,6 +147,10 @@ class LocalTransport(MemoryTransport):
     def addresses(self) -> tuple[str, ...]:
         return ()
 
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        with track_activity("a message in transit", lambda: self._network.in_transit):
+            await super().run(task_status=task_status)
+
 
 @dataclass
 class InProcessNode:
@@ -237,6 +242,7 @@ async def run_connected_nodes(
         nodes = {member: await group.start(homes[member]) for member in names}
         for node in nodes.values():
             await node.wait_for_members(len(names))
+        await settle_async()
         yield nodes
 
 

@@ -46,11 +46,13 @@ class MemoryNetwork:
         rng: The only source of randomness.
         delay_s: The minimum and maximum one-way delay of a message, in seconds.
         loss_ppm: The one-way message loss rate, in parts per million.
+        in_transit: The number of messages that have been sent, and have neither arrived nor been lost yet.
     """
 
     rng: Random
     delay_s: tuple[float, float] = (0.0, 0.0)
     loss_ppm: int = 0
+    in_transit: int = 0
     _running: dict[bytes, MemoryTransport] = field(default_factory=dict[bytes, "MemoryTransport"])
     _side: dict[bytes, int] = field(default_factory=dict[bytes, int])
     _apart: set[frozenset[bytes]] = field(default_factory=set[frozenset[bytes]])
@@ -107,8 +109,12 @@ class MemoryNetwork:
     async def simulate_transit(self) -> bool:
         """Wait for a random one-way delay, and return whether the message arrives."""
         lost = self.rng.randrange(_MILLION) < self.loss_ppm
-        with trio.move_on_after(self.rng.uniform(*self.delay_s)):
-            await trio.sleep_forever()
+        self.in_transit += 1
+        try:
+            with trio.move_on_after(self.rng.uniform(*self.delay_s)):
+                await trio.sleep_forever()
+        finally:
+            self.in_transit -= 1
         return not lost
 
 

@@ -20,6 +20,7 @@ from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
+from node_barrier import install_barrier
 from status_scenario import create_status_report, write_report_without_stops
 from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, REFUSAL_FILTER
 from study_coalitions import wait_until_truthy
@@ -202,4 +203,5 @@ def write_vectors(out):
 
 
 if __name__ == "__main__":
+    install_barrier()
     write_vectors(Path(sys.argv[1]).resolve())

@@ -7,11 +7,19 @@ import time
 import pytest
 
 from comity.node.clock import DAY_S
+from node_barrier import settle
 
 
 class ShiftedClock:
+    """A wall clock that runs `day` days and `second` seconds ahead. Set either attribute to make it jump."""
+
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.day = self.second = 0
         nanoseconds, seconds = time.time_ns, time.time
         patch.setattr(time, "time_ns", lambda: nanoseconds() + (self.day * DAY_S + self.second) * 10**9)
         patch.setattr(time, "time", lambda: seconds() + self.day * DAY_S + self.second)
+
+    def __setattr__(self, name: str, value: int) -> None:
+        # A message that was sent before the jump would otherwise arrive days late.
+        settle()
+        super().__setattr__(name, value)

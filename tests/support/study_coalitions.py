@@ -45,9 +45,10 @@ from comity.protocol.serialization.kinds import KINDS
 from command_line import run_comity
 from in_process_nodes import DEADLINE_S, BackdatedStartClock, LocalTransport, create_short_temp_dir
 from memory_network import MemoryNetwork
+from node_barrier import settle
 from node_directory_inventory import find_items_without_retention_rule
 from organizations import CONTEXT, DIGEST
-from waiting import PollTimer, submit_for_votes
+from waiting import PollTimer
 
 BASE = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -137,7 +138,9 @@ class StudyMember:
         return replace(request, **{"context": CONTEXT, "wait_s": 10.0, **changes})
 
     def step(self, outputs: str | Sequence[OutputSpec], *inputs: str, **changes: Any) -> StepResponse:
-        return submit_for_votes(self.bridge, self.build_step_request(outputs, *inputs, **changes))
+        response = self.bridge.submit_step(self.build_step_request(outputs, *inputs, **changes))
+        settle()
+        return response
 
     def record_outputs(self, answer: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
         """Record a start and a materialization for each permitted output, in the order that `answer` lists them.
@@ -157,6 +160,7 @@ class StudyMember:
             responses[output.asset.partition("/")[2]] = self.bridge.record_materialization(
                 replace(request, columns=output.columns, salted=output.asset in answer.salted)
             )
+        settle()
         return responses
 
     def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
@@ -249,6 +253,7 @@ class StudyHarness:
             return status["votes"] and status["reachable"] == len(status["members"])
 
         wait_until_truthy(is_ready)
+        settle()
 
     def change_policy(
         self, coalition: str, members: Sequence[StudyMember], text: str, rules: str = ""
@@ -285,6 +290,7 @@ class StudyHarness:
 
         trio.from_thread.run(self._nursery.start, run, trio_token=self._token)
         member.stop = lambda: trio.from_thread.run(stop_node, trio_token=self._token)
+        settle()
 
     def restart(self, member: StudyMember) -> None:
         member.stop()

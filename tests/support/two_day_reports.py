@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from api_calls import create_approver, materialize_output
 from audit_scenario import run_audit_scenario, run_cli
 from comity.protocol.serialization.toml_values import format_utc_timestamp
+from node_barrier import UNTIL_SETTLED_S
 from stopped_clinic import StoppedClinic
 
 
@@ -35,7 +36,7 @@ def create_two_day_reports(place, versions=24):
                 await materialize_output(
                     m.north, await m.submit_named_step(f"run-{number}", "patients"), b"x"
                 )
-            waiting = await m.submit_named_step("waiting", "pooled", "patients", wait_s=0.3)
+            waiting = await m.submit_named_step("waiting", "pooled", "patients", wait_s=UNTIL_SETTLED_S)
             advance_clock(86_400)
             days.earlier, _ = await m.generate_report()
             advance_clock(7_200)

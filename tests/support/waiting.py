@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 
 import trio
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
-LATE_VOTES_S = 3.0
 PAUSE_FRACTION = 0.1
 """The length of a pause as a fraction of the time waited so far. A long wait therefore needs few polls, and finishes at
 most 10% late.
@@ -35,16 +33,3 @@ class PollTimer:
         elapsed = time.monotonic() - self._began
         assert elapsed < self._within_s, failure
         return min(max(PAUSE_FRACTION * elapsed, PAUSE_MIN_S), PAUSE_MAX_S)
-
-
-def submit_for_votes(client, form):
-    """Submit a step, and keep polling briefly if a short wait expired before the votes arrived.
-
-    A test that expects a deferral sets a short wait, but on a busy machine the votes can take longer than that.
-    """
-    response, wait = client.submit_step(form), PollTimer(math.inf)
-    deadline = time.monotonic() + (LATE_VOTES_S if 0 < form.wait_s <= 1 else 0)
-    while response.outcome == "defer" and not response.needs and time.monotonic() < deadline:
-        wait.pause()
-        response = client.get_step(response.intent)
-    return response

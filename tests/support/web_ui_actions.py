@@ -27,6 +27,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
 from memory_coalition import FOUR_MEMBERS, NORTH, SOUTH
+from node_barrier import UNTIL_SETTLED_S
 
 DIGEST = sha256(b"measured").hex()
 CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
@@ -64,7 +65,7 @@ async def run_members_with_web_ui(
 
 def build_pooled_step_request(**changes: Any) -> StepRequest:
     """Build a step request that needs a data protection officer's approval."""
-    fields = {"context": CONTEXT, "purpose": "survival_study", "wait_s": 0.3} | changes
+    fields = {"context": CONTEXT, "purpose": "survival_study", "wait_s": UNTIL_SETTLED_S} | changes
     return build_step_request("pooled", "patients", **fields)
 
 

@@ -33,7 +33,7 @@ from comity.steps.node_access.retrying_client import RetryingClient
 from command_line import run_comity
 from dagster_runs import get_step_failure
 from fake_tpm import ROOT, FakeTpm
-from in_process_nodes import DEADLINE_S
+from node_barrier import UNTIL_SETTLED_S
 from organizations import CONTEXT, DIGEST
 from software_tpm import run_software_tpm
 from study_coalitions import (
@@ -50,7 +50,6 @@ from study_coalitions import (
     run_study_harness,
     wait_until_truthy,
 )
-from waiting import PollTimer
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -105,12 +104,7 @@ def run(member: StudyMember, name: str) -> dg.ExecuteInProcessResult:
 
 def voted(member: StudyMember, name: str, *inputs: str, **changes: Any) -> Any:
     """Submit a step, and wait until it is decided or names its needs."""
-    answer = member.step(name, *inputs, wait_s=0.5, **changes)
-    wait = PollTimer(DEADLINE_S)
-    while answer.outcome == "held" or (answer.outcome == "defer" and not answer.needs):
-        wait.pause()
-        answer = member.bridge.get_step(answer.intent)
-    return answer
+    return member.step(name, *inputs, wait_s=UNTIL_SETTLED_S, **changes)
 
 
 def newest(member: StudyMember) -> Any:
@@ -306,7 +300,7 @@ def test_launch_gate_does_not_hold_run_for_evidence_only_step_can_provide(
         form = LaunchRequest(
             "dagster", f"{name}-{device}", "job", DIGEST, steps, purpose="study", context=context
         )
-        return north.bridge.submit_launch(replace(form, holds=True, wait_s=2.0)).steps[0]
+        return north.bridge.submit_launch(replace(form, holds=True, wait_s=UNTIL_SETTLED_S)).steps[0]
 
     assert [launched("hard", device).outcome for device in ("tpm2", "")] == ["ungoverned", "defer"]
     held = launched("hard_approved", "tpm2")

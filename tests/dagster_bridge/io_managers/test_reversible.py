@@ -33,6 +33,7 @@ from fake_node import FakeNode, create_fake_node_directory, decide_execute
 from in_process_nodes import InProcessNode, create_signing_context
 from launch_gate_project import open_launch_queue
 from memory_coalition import RULES, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -134,7 +135,9 @@ async def test_policy_defers_irreversible_write(place: Path) -> None:
     async with run_solo_node(place, policy=build_policy_body(RULES + CAREFUL)) as house:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
             name = f"plain/{'kept' if reversible else 'lost'}"
-            form = build_step_request(name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=0.5)
+            form = build_step_request(
+                name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=UNTIL_SETTLED_S
+            )
             answer = await submit_step(house, form)
             causes = [] if reversible else ["cannot_be_taken_back"]
             assert (answer.outcome, [cause.code for cause in answer.causes]) == (outcome, causes)

@@ -41,6 +41,7 @@ from in_process_nodes import (
     run_connected_nodes,
 )
 from memory_coalition import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
+from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.slow
 
@@ -160,7 +161,11 @@ async def test_partner_input_records_are_fetched_before_evaluation(place: Path) 
         sidecars = {member: await materialize_released_asset(houses[member]) for member in (NORTH, SOUTH)}
         institute = houses[INSTITUTE]
         form = build_step_request(
-            "pooled", f"{NORTH}/released", f"{SOUTH}/released", purpose="survival_study", wait_s=0.5
+            "pooled",
+            f"{NORTH}/released",
+            f"{SOUTH}/released",
+            purpose="survival_study",
+            wait_s=UNTIL_SETTLED_S,
         )
         answer = await submit_step(institute, form)
         assert answer.outcome == "defer"

@@ -36,6 +36,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import run_comity
 from in_process_nodes import create_coalition, run_connected_nodes
 from memory_coalition import NORTH, RULES, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from study_coalitions import (
     NOTHING_PERSONAL,
     PATIENTS,
@@ -138,7 +139,7 @@ async def test_findings_after_period_are_reported_only_from_authorized_authors(p
         officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
         for name in ("patients", "plain/b", "plain/c"):
             await materialize_output(north, await m.submit_named_step(name, name), name.encode())
-        waits = await m.submit_named_step("pooled", "pooled", "patients", wait_s=0.3)
+        waits = await m.submit_named_step("pooled", "pooled", "patients", wait_s=UNTIL_SETTLED_S)
         await run_cli(north, "approve", waits.intent, *officer, "--yes")
         await materialize_output(north, await m.submit_named_step("pooled", "pooled", "patients"), b"pooled")
         await submit_step(m.south, build_step_request("plain/own", purpose="care"))
@@ -189,7 +190,7 @@ async def test_revoted_request_appears_in_report_for_period_of_revote(
     async with run_solo_node(place) as house:
         key = place / "anna.pem"
         officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
-        form = build_step_request("pooled", purpose="care", wait_s=0.2)
+        form = build_step_request("pooled", purpose="care", wait_s=UNTIL_SETTLED_S)
         intent = (await submit_step(house, form)).intent
         await run_cli(house, "approve", intent, *officer, "--yes")
         assert (await submit_step(house, replace(form, wait_s=10))).outcome == "execute"

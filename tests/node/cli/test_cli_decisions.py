@@ -36,9 +36,9 @@ from comity.protocol.bodies.governance import AuthorityClass, Purpose
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
 from command_line import run_comity
-from in_process_nodes import DEADLINE_S, InProcessNode, create_coalition, run_connected_nodes
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
 from memory_coalition import INSTITUTE, NORTH, SOUTH, build_policy_body, build_taxonomy_body
-from waiting import PollTimer
+from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.slow_file
 
@@ -67,21 +67,17 @@ async def two(place: Path) -> AsyncGenerator[tuple[InProcessNode, InProcessNode]
 
 
 async def deferred(requester: InProcessNode, partner: InProcessNode, form: StepRequest) -> StepResponse:
-    """Submit a step, and wait until it is deferred and the partner has voted."""
-    answer, wait = await submit_step(requester, form), PollTimer(DEADLINE_S)
-    intent = answer.intent
-    while answer.outcome != "defer":
-        await wait.pause_async(answer)
-        answer = await requester.call_api(lambda client: client.get_step(intent))
-    await until_printed(partner, "seen, voted defer", "intent", "list")
+    """Submit a step, and check that it is deferred and that the partner has voted."""
+    answer = await submit_step(requester, form)
+    assert answer.outcome == "defer"
+    await assert_printed(partner, "seen, voted defer", "intent", "list")
     return answer
 
 
-async def until_printed(house: InProcessNode, text: str, *words: object) -> None:
-    """Repeat a command until its output has a text that depends on another node."""
-    wait = PollTimer(DEADLINE_S)
-    while text not in (output := " ".join((await run_cli(house, *words)).output.split())):
-        await wait.pause_async(output)
+async def assert_printed(house: InProcessNode, text: str, *words: object) -> None:
+    """Run a command, and check that its output contains `text`, however the lines are wrapped."""
+    result = await run_cli(house, *words)
+    assert text in " ".join(result.output.split())
 
 
 async def make_partition(house: InProcessNode, asset: str, partition: str, **changes: Any) -> None:
@@ -239,7 +235,7 @@ async def test_missing_purpose_hint_mentions_purpose_option(place: Path) -> None
 async def test_approve_shows_full_intent_before_signing(place: Path) -> None:
     async with two(place) as (north, south):
         await materialize_output(north, await submit_step(north, measured("patients")), b"p")
-        form = measured("pooled", "patients", run="run of\u00a0 the day", wait_s=0.5)
+        form = measured("pooled", "patients", run="run of\u00a0 the day", wait_s=UNTIL_SETTLED_S)
         asked = await deferred(north, south, form)
         key, credential = await approver(south, place, "data-protection-officer")
         # What awaits this organization's people is found at their own node.
@@ -268,7 +264,6 @@ async def test_approve_shows_full_intent_before_signing(place: Path) -> None:
         assert (signed["told"], signed["notes"]) == ([NORTH], [])
         decided = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
         assert decided.outcome == "execute"
-        await until_printed(south, "Nothing is waiting.", "waiting")
         assert (await run_cli(south, "waiting")).output == "Nothing is waiting.\n"
         # The decision is known here as soon as it is held here.
         await run_cli(south, "record", "show", decided.permit)
@@ -283,7 +278,7 @@ async def test_approve_shows_full_intent_before_signing(place: Path) -> None:
 
 async def test_approve_warns_if_credential_cannot_approve_intent(place: Path) -> None:
     async with two(place) as (north, south):
-        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=UNTIL_SETTLED_S))
         key, credential = await operator(south, place, class_="data-protection-officer")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await told(south, *words, "--out", place / "a")
@@ -295,7 +290,7 @@ async def test_approve_warns_if_credential_cannot_approve_intent(place: Path) ->
 
 async def test_ineffective_approval_exits_with_status_1(place: Path) -> None:
     async with two(place) as (north, south):
-        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=UNTIL_SETTLED_S))
         key, credential = await approver(south, place, "data-steward")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await run_cli(south, *words, status=1)
@@ -305,7 +300,7 @@ async def test_ineffective_approval_exits_with_status_1(place: Path) -> None:
         )
         useless = "this approval has no effect: the approval must come from the authority class data-protection-officer"
         for house in (north, south):
-            await until_printed(house, useless, "why", asked.intent)
+            await assert_printed(house, useless, "why", asked.intent)
         said = await run_cli(south, *words, "--decline", "no", status=1)
         assert (
             "This record has no effect: no intent on this node is waiting for an approval that this credential"
@@ -327,11 +322,11 @@ async def test_nested_authority_class_can_approve_and_decline_for_parent_class(p
     async with run_connected_nodes(homes) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         await publish_automation_credential(north)
-        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=UNTIL_SETTLED_S))
         key, credential = await approver(south, place, "deputy")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         assert "Declined: " in (await run_cli(south, *words, "--decline", "not yet")).output
-        await until_printed(north, "declined by", "waiting")
+        await assert_printed(north, "declined by", "waiting")
         assert "Approved: " in (await run_cli(south, *words)).output
         assert (await north.call_api(lambda client: client.get_step(asked.intent, 10.0))).outcome == "execute"
 
@@ -504,7 +499,7 @@ async def test_restriction_is_not_shown_as_cause_of_deferral(place: Path) -> Non
     )
     async with run_solo_node(place, policy=build_policy_body(build_policy_body().rules + rule)) as house:
         await publish_automation_credential(house)
-        answer = await submit_step(house, build_step_request("pooled", wait_s=0.5))
+        answer = await submit_step(house, build_step_request("pooled", wait_s=UNTIL_SETTLED_S))
         assert (answer.outcome, [cause.rule for cause in answer.causes]) == ("defer", ["dpo"])
         # People who are asked to approve it read the restriction, too.
         for words in (("waiting",), ("why", answer.intent), ("intent", "show", answer.intent)):

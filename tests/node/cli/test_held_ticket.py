@@ -11,6 +11,7 @@ from comity.node.client import LaunchRequest, LaunchStepSpec, OutputSpec, RunSta
 from comity.protocol.serialization.identifiers import sha256
 from command_line import run_comity
 from memory_coalition import RULES, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from web_ui_actions import CONTEXT
 
 TICKETED = """
@@ -25,7 +26,7 @@ async def test_held_run_resumes_after_ticket_is_signed_with_cli(place: Path) -> 
         steps = [LaunchStepSpec("survival", [OutputSpec("survival")])]
         code = sha256(b"code").hex()
         clicked = LaunchRequest(
-            "dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=0.5
+            "dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=UNTIL_SETTLED_S
         )
         await house.call_api(lambda client: client.submit_launch(clicked))
 

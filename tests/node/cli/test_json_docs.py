@@ -18,6 +18,7 @@ from api_calls import (
 from audit_scenario import run_cli
 from comity.node.client.responses import IntentStatus
 from manual.reference.json import OUTPUT_TYPE_NAMES, page
+from node_barrier import UNTIL_SETTLED_S
 from response_types import find_type_mismatches
 from surface import list_documented_fields
 
@@ -37,7 +38,7 @@ async def test_json_output_matches_declared_types(place: Path) -> None:
         await publish_automation_credential(house)
         made = await submit_step(house, build_step_request("plain/a", run="run-1"))
         await materialize_output(house, made, b"the bytes")
-        await submit_step(house, build_step_request("pooled", run="run-2", wait_s=1))
+        await submit_step(house, build_step_request("pooled", run="run-2", wait_s=UNTIL_SETTLED_S))
         for command, *words in (
             ("intent list",),
             ("waiting",),

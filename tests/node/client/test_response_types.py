@@ -9,6 +9,7 @@ import pytest
 
 from api_calls import build_step_request, materialize_and_invalidate, run_solo_node, submit_step
 from memory_coalition import NORTH
+from node_barrier import UNTIL_SETTLED_S
 from response_types import READ_METHODS, find_type_mismatches
 
 
@@ -16,7 +17,7 @@ from response_types import READ_METHODS, find_type_mismatches
 async def test_responses_have_exactly_the_declared_fields(place: Path) -> None:
     async with run_solo_node(place) as house:
         wrong, made = await materialize_and_invalidate(house)
-        await submit_step(house, build_step_request("pooled", run="run-3", wait_s=1))
+        await submit_step(house, build_step_request("pooled", run="run-3", wait_s=UNTIL_SETTLED_S))
         asked: dict[str, tuple[str, ...]] = {
             **dict.fromkeys(READ_METHODS, ()),
             "get_intent": (made.intent,),

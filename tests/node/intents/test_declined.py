@@ -17,6 +17,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from command_line import run_comity
 from in_process_nodes import DEADLINE_S, InProcessNode
 from memory_coalition import NORTH, SOUTH
+from node_barrier import UNTIL_SETTLED_S
 from waiting import PollTimer
 from web_ui_actions import CONTEXT, OFFICER, run_members_with_web_ui, submit_deferred_step
 
@@ -108,7 +109,7 @@ async def test_held_run_reports_who_declined(place, north, south):
         context=CONTEXT,
         purpose="survival_study",
         holds=True,
-        wait_s=0.3,
+        wait_s=UNTIL_SETTLED_S,
     )
     held = await north.call_api(lambda client: client.submit_launch(form))
     officer = await approver(south, place, "one")

@@ -47,6 +47,7 @@ from comity.protocol.serialization.identifiers import sha256
 from command_line import run_comity
 from in_process_nodes import DEADLINE_S, InProcessNode, create_coalition, run_connected_nodes
 from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
+from node_barrier import UNTIL_SETTLED_S
 from virtual_time_nodes import create_standalone_core
 from waiting import PollTimer
 from web_ui_actions import CONTEXT, run_members_with_web_ui
@@ -68,7 +69,9 @@ def unit(output: str, *inputs: str) -> LaunchStepSpec:
 
 async def launch(house: InProcessNode, run: str, *steps: LaunchStepSpec, **changes: Any) -> LaunchResponse:
     code = sha256(b"code").hex()
-    form = LaunchRequest("dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=0.3)
+    form = LaunchRequest(
+        "dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=UNTIL_SETTLED_S
+    )
     return await house.call_api(lambda client: client.submit_launch(dataclasses.replace(form, **changes)))
 
 
@@ -209,7 +212,9 @@ async def test_resumed_or_deduplicated_run_leaves_no_stale_intent(house):
 
 
 async def test_ending_held_run_keeps_intent_of_running_step(house):
-    asked = await submit_step(house, build_step_request("pooled", run="running", context=CONTEXT, wait_s=0.3))
+    asked = await submit_step(
+        house, build_step_request("pooled", run="running", context=CONTEXT, wait_s=UNTIL_SETTLED_S)
+    )
     launched = await launch(house, "held", unit("pooled"))
     assert launched.steps[0].intent == asked.intent
     assert await end(house, "held") == []
@@ -224,7 +229,7 @@ async def test_waiting_list_distinguishes_intents_for_same_output(house):
             house, await submit_step(house, build_step_request("plain/a", run=f"a{number}")), b"%d" % number
         )
         form = build_step_request(
-            "pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=0.3
+            "pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=UNTIL_SETTLED_S
         )
         asked.append((await submit_step(house, form)).intent)
     rows = sorted(await waiting(house), key=lambda row: asked.index(row["intent"]))

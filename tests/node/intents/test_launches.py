@@ -38,6 +38,7 @@ from comity.node.intents.runs.launches import RefusalBackoff
 from command_line import run_comity
 from in_process_nodes import InProcessNode
 from memory_coalition import NORTH
+from node_barrier import UNTIL_SETTLED_S
 
 
 @pytest.fixture
@@ -87,7 +88,11 @@ async def test_step_reuses_permit_obtained_at_launch(house):
 @pytest.mark.slow
 async def test_launch_returns_separate_outcome_for_each_step(house):
     form = launch(
-        unit("plain/a"), unit("forbidden/x"), unit("pooled"), unit("plain/c", "patients"), wait_s=0.5
+        unit("plain/a"),
+        unit("forbidden/x"),
+        unit("pooled"),
+        unit("plain/c", "patients"),
+        wait_s=UNTIL_SETTLED_S,
     )
     answer = await ask(house, form)
     assert [each.outcome for each in answer.steps] == ["execute", "refuse", "defer", "defer"]
@@ -112,10 +117,10 @@ async def test_restricted_launch_distinguishes_deferred_from_refused_outputs(hou
 async def test_all_or_nothing_step_is_deferred_if_one_output_needs_approval(place: Path) -> None:
     both = LaunchStepSpec("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
     async with run_solo_node(place) as house:
-        (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
+        (said,) = (await ask(house, launch(both, wait_s=UNTIL_SETTLED_S))).steps
         assert (said.outcome, [need.code for need in said.waiting_reasons]) == ("defer", ["approval"])
         again = await submit_step(
-            house, build_step_request("plain/a", step="both", outputs=both.outputs, wait_s=0.5)
+            house, build_step_request("plain/a", step="both", outputs=both.outputs, wait_s=UNTIL_SETTLED_S)
         )
         assert (again.intent, again.outcome) == (said.intent, "defer")
 

@@ -48,6 +48,7 @@ from in_process_nodes import (
     run_connected_nodes,
 )
 from memory_coalition import NORTH, SOUTH
+from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.slow_file
 
@@ -445,7 +446,7 @@ async def test_approval_does_not_apply_to_other_intent(place: Path) -> None:
 
         async def waits(run: str) -> StepResponse:
             form = build_step_request(
-                "pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=0.5
+                "pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=UNTIL_SETTLED_S
             )
             return await submit_step(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
 

@@ -17,6 +17,7 @@ from comity.protocol.bodies.workloads import Workload
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import run_comity
+from node_barrier import UNTIL_SETTLED_S
 from ports import find_free_ports
 from study_coalitions import (
     APPROVED,
@@ -149,7 +150,7 @@ def test_partner_gets_workload_of_older_version_that_it_fetches_by_id(here):
 
 def test_approval_row_has_no_workload(here):
     north, _ = create_clinic_and_institute(here, study_rules=build_asset_rule("released", DEFERRED, APPROVED))
-    create_approver(north, "study")(north.step("released", run="run", wait_s=1.0).intent)
+    create_approver(north, "study")(north.step("released", run="run", wait_s=UNTIL_SETTLED_S).intent)
     wait_until_truthy(lambda: north.step("released", run="run").outcome == "execute")
     with commit_as(POD):
         north.record_outputs(north.step("released", run="run"))

@@ -26,6 +26,7 @@ from comity.node.client.command_schemas import VerificationRequest
 from comity.protocol.decision_inputs.vouchers import VOUCHED
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import run_comity
+from node_barrier import UNTIL_SETTLED_S
 from study_coalitions import BASE, back_up_node, build_policy_toml, restore_node, wait_until_truthy
 
 pytestmark = pytest.mark.slow_file
@@ -95,7 +96,7 @@ def test_response_lists_missing_voucher_signers_and_node_retries(here):
     north.carrier.make("secret_pool", "north1.example/secret_released")
     north.members[2].stop()
     wait_until_truthy(lambda: north.carrier.reader("north").get_status()["reachable"] == 2)
-    form = north.carrier.build_step_request("regional", "secret_pool", wait_s=0.3)
+    form = north.carrier.build_step_request("regional", "secret_pool", wait_s=UNTIL_SETTLED_S)
     said = wait_until_truthy(
         lambda: describe_causes(north.carrier.bridge.submit_step(form)).get("voucher_votes_missing")
     )

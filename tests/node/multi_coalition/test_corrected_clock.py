@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from node_barrier import UNTIL_SETTLED_S
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     APPROVED,
@@ -28,7 +29,7 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
         )
         approve = create_approver(institute, "study")
         north.make("released")
-        waiting = institute.build_step_request("pooled", f"{NORTH}/released", wait_s=0.3)
+        waiting = institute.build_step_request("pooled", f"{NORTH}/released", wait_s=UNTIL_SETTLED_S)
         old = institute.bridge.submit_step(waiting)
         clock.second = 7_200
         if restarts:

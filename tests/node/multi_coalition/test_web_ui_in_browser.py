@@ -11,6 +11,7 @@ from playwright.sync_api import Page
 from browser import launch_browser
 from comity.node.node_dir.config import read_config, write_config
 from command_line import run_comity
+from node_barrier import UNTIL_SETTLED_S
 from organizations import find_free_ports
 from study_coalitions import (
     APPROVED,
@@ -36,7 +37,7 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
         "study", [north, institute], STUDY_POLICY, build_asset_rule("released", DEFERRED, APPROVED)
     )
     north.make("secret_patients")
-    waits = north.step("released", "secret_patients", wait_s=0.3)
+    waits = north.step("released", "secret_patients", wait_s=UNTIL_SETTLED_S)
     link = north.comity("page")["link"]
     key = here.place / "anna.pem"
     run_comity("key", "new", key)
@@ -72,7 +73,7 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
         for tab in tabs[::2]:
             tab.goto(f"http://{address}/")
             tab.locator("h1", has_text="Request to create released").wait_for()
-        letters = north.step("letters", "secret_patients", wait_s=0.3)
+        letters = north.step("letters", "secret_patients", wait_s=UNTIL_SETTLED_S)
         for tab in tabs[1::2]:
             tab.goto(f"http://{address}/#/intent/{letters.intent}")
         for tab in tabs:

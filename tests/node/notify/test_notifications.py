@@ -55,6 +55,7 @@ from comity.protocol.serialization.envelope import decode_record
 from http_receiver import run_receiver
 from in_process_nodes import DEADLINE_S, create_coalition, create_signing_context, run_connected_nodes
 from memory_coalition import NORTH, SOUTH, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from proxies import enable_tls, run_proxy, use_proxy_environment
 from waiting import PollTimer
 from web_ui_actions import CONTEXT, build_pooled_step_request, enable_web_ui, issue_browser_credential
@@ -317,7 +318,9 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
             assert [cause["message"] for cause in said["causes"]] == [words["never"]]
             await south.shut_down()
             await north.wait_for_status(lambda status: status["reachable"] == 1)
-            held = await submit_step(north, build_step_request("plain/a", run="run-3", wait_s=0.2))
+            held = await submit_step(
+                north, build_step_request("plain/a", run="run-3", wait_s=UNTIL_SETTLED_S)
+            )
             said = await north_told.receive_json()
             assert (said["event"], said["intent"]) == ("held", held.intent)
             # The node counts a notification only after the receiver has answered.

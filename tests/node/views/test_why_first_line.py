@@ -25,6 +25,7 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import run_comity
 from in_process_nodes import InProcessNode
 from memory_coalition import NORTH, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.slow
 
@@ -171,7 +172,7 @@ async def test_first_line_explains_outcomes_without_new_version(place: Path) -> 
             "There is no record of what happened to the column x. forb"
         )
         await submit_step(
-            house, build_step_request("pooled", run="run-4", purpose="survival_study", wait_s=0.3)
+            house, build_step_request("pooled", run="run-4", purpose="survival_study", wait_s=UNTIL_SETTLED_S)
         )
         assert (await first(house, "run-4")).startswith(
             "Run run-4: pooled is deferred: it needs approval from "

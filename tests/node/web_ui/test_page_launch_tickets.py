@@ -26,6 +26,7 @@ from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
 from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
 from memory_coalition import NORTH, RULES, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from web_ui_actions import (
     CONTEXT,
     enable_web_ui,
@@ -79,7 +80,7 @@ async def test_person_signs_launch_ticket_for_manually_launched_run(place, scree
     async with run_connected_nodes(homes) as houses:
         north = houses[NORTH]
         await publish_automation_credential(north)
-        (held,) = (await launch(north, wait_s=0.3)).steps
+        (held,) = (await launch(north, wait_s=UNTIL_SETTLED_S)).steps
         assert (held.outcome, [need.code for need in held.needs]) == ("defer", ["launch_ticket"])
         assert (await standing(north)).standing == "waits"
 

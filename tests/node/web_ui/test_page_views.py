@@ -45,6 +45,7 @@ from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, merge_reasons
 from in_process_nodes import create_signing_context
 from memory_coalition import NORTH, SOUTH, build_policy_body
+from node_barrier import UNTIL_SETTLED_S
 from web_ui_actions import (
     CONTEXT,
     approve_open_intent,
@@ -89,7 +90,13 @@ async def test_malicious_names_are_rendered_as_plain_text(place, monkeypatch, sc
         hidden = "a\u200db\u3164"
         output = OutputSpec("pooled", HOSTILE + hidden, media_type="text/csv", columns=[HOSTILE])
         form = build_step_request(
-            "s", run=f"r{HOSTILE}", job=HOSTILE, purpose="care", context=CONTEXT, wait_s=0.3, outputs=[output]
+            "s",
+            run=f"r{HOSTILE}",
+            job=HOSTILE,
+            purpose="care",
+            context=CONTEXT,
+            wait_s=UNTIL_SETTLED_S,
+            outputs=[output],
         )
         asked = await submit_step(north, form)
         assert asked.outcome == "defer", asked
@@ -165,7 +172,7 @@ async def test_decision_view_lists_individual_votes(place, screen):
     async with run_four_members(place) as houses:
         north = houses[NORTH]
         await submit_step(north, build_step_request("forbidden/list", run="run-2"))
-        await submit_step(north, build_step_request("guarded", run="run-3", wait_s=0.3))
+        await submit_step(north, build_step_request("guarded", run="run-3", wait_s=UNTIL_SETTLED_S))
         await log_in(screen, north)
 
         def refused(page: Page) -> str:
@@ -426,7 +433,7 @@ async def test_run_with_missing_input_is_listed_with_reason(screen, houses):
 
 async def test_shows_code_change_between_requests(screen, houses):
     for code in (CODE_DIGEST, "ab" * 32):
-        asked = build_step_request("pooled", code=code, wait_s=0.3)
+        asked = build_step_request("pooled", code=code, wait_s=UNTIL_SETTLED_S)
         await submit_step(houses[NORTH], asked)
     await log_in(screen, houses[NORTH])
 

@@ -30,7 +30,6 @@ from study_coalitions import (
     run_study_harness,
 )
 from trusted_workload import LAUNCHER, RUNS, TrustedWorkload
-from waiting import submit_for_votes
 from workload_issuer import run_workload_issuer
 
 pytestmark = pytest.mark.slow
@@ -73,7 +72,7 @@ def workload(north):
 
 def submit(north, workload, asset, **changes):
     workload.rotate_tokens()
-    return submit_for_votes(workload.create_client(), north.build_step_request(asset, **changes))
+    return workload.create_client().submit_step(north.build_step_request(asset, **changes))
 
 
 def trust(north, *options, status=0):
