@@ -17,6 +17,8 @@ import pytest
 from _pytest.assertion import rewrite
 from hypothesis import settings
 
+pytest_plugins = ["run_journal", "landing_tier"]
+
 ROOT = Path(__file__).resolve().parents[1]
 SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow(_file)?\b", re.MULTILINE)
 THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"

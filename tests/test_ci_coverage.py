@@ -1,4 +1,4 @@
-"""Tests that CI runs every test, and that `COMITY_THOROUGH=1` only adds more cases to existing tests."""
+"""Tests that the full suite runs every test, and that `COMITY_THOROUGH=1` only adds more cases to existing tests."""
 
 import ast
 import re
@@ -6,6 +6,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
+
+from landing_tier import COLLECTED_CASES
 
 TESTS = Path(__file__).parent
 EXEMPT = ("released", "neighbours")
@@ -75,12 +77,10 @@ def test_no_test_or_fixture_requires_thorough_mode():
 
 
 def test_every_parametrized_test_has_case_in_ci(request):
-    """It sees the collected tests, and so all of them in CI. A choice of cases says nothing about their matrix."""
-    if request.config.option.markexpr or request.config.option.keyword:
-        pytest.skip("some cases are deselected")
-    items = request.session.items
-    in_ci = {(item.path, item.originalname) for item in items if not item.get_closest_marker("thorough")}
-    assert [item.nodeid for item in items if (item.path, item.originalname) not in in_ci] == []
+    """This checks the files that pytest collected, which in CI is all of them."""
+    cases = request.config.stash[COLLECTED_CASES]
+    in_ci = {case.function for case in cases if not case.is_skipped}
+    assert [case.id for case in cases if case.function not in in_ci] == []
 
 
 def test_ci_runs_every_threat_test():

@@ -5,7 +5,7 @@ finding once, with the operations that led to it. Shrinking is disabled because 
 The operations and the oracle are in `support/data_flow`. When you add a component to Comity, add its operations there
 and an episode (a sequence of operations) here.
 
-CI runs only short episodes that are the same each time. To run random episodes for 30 minutes, starting with seed 7:
+Only the nightly workflow runs episodes that differ each time. To run those for 30 minutes, starting with seed 7:
 
     COMITY_MINUTES=30 COMITY_SEED=7 scripts/test tests/test_data_leak_tracking.py -k random -n0 -s
 
@@ -45,7 +45,7 @@ from in_process_nodes import create_short_temp_dir
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.xdist_group("dbt"),
+    pytest.mark.xdist_group("leaks"),
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 THOROUGH_S = float(os.environ.get("COMITY_THOROUGH_S", "1800"))

@@ -4,12 +4,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -27,11 +30,16 @@ jobs:
       # With CI=true, tests would fail instead of skipping when an optional program is missing.
       - run: env -u CI scripts/test
 
-  # Every test and check. The scripts install Debian packages, and some tests create network and mount namespaces,
-  # so this job runs as root in a privileged container.
-  full:
+  # Every change runs the landing tier. Every night, and on request, the full suite and the leak test run instead.
+  # The scripts install Debian packages, and some tests create network and mount namespaces, so this job runs as root
+  # in a privileged container.
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && '["full", "leaks"]' || '["landing"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ matrix.suite == 'landing' && 45 || 150 }}
     container:
       image: node:20-bookworm
       options: --privileged --init --shm-size 8g
@@ -47,4 +55,13 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - if: matrix.suite == 'landing'
+        run: .ci/run
+      - if: matrix.suite == 'full'
+        run: .ci/run --all
+      # Each run has a new ID, so it explores new episodes. The log shows the seed, which reproduces a finding.
+      - if: matrix.suite == 'leaks'
+        run: scripts/test tests/test_data_leak_tracking.py -k random -n0 -s
+        env:
+          COMITY_MINUTES: 60
+          COMITY_SEED: ${{ github.run_id }}
