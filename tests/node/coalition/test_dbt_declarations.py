@@ -15,7 +15,7 @@ from comity.node.coalition.policy_mistakes import require_known_classes
 from comity.node.coalition.source_classes import collect_source_classes, propose_source_classes
 from comity.node.maintenance.production_targets import propose_production_targets, write_production_targets
 from comity.node.node_dir.config import Config, read_config, write_config
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.node.sql_tracing.dbt_declarations import has_classified_source, read_dbt_declarations
 from command_line import run_comity
 
 MASK = 'mask = ["note"]'
@@ -152,3 +152,10 @@ def test_proposes_production_targets(tmp_path, current, names, targets, is_activ
     write_config(file, Config("a.example", "spiffe://a.example/node/n1"))
     write_production_targets(file, targets.split(), is_active=is_active)
     assert list(read_config(file).production_targets) == (targets.split() if is_active else [])
+
+
+def test_graph_without_sources_has_no_classified_source():
+    graph = build_manifest(source={"columns": {"email": declare("personal")}})
+    assert has_classified_source(graph, "model.shop.feed")
+    del graph["sources"]
+    assert not has_classified_source(graph, "model.shop.feed")

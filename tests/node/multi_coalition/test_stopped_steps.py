@@ -19,6 +19,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 from older_stores import execute_sql
 from organizations import CONTEXT, DIGEST
 from script_clinic import run_source_step
+from shifted_clock import ShiftedClock
 from study_coalitions import (
     INSTITUTE,
     NORTH,
@@ -69,9 +70,7 @@ def list_shown(member):
 
 
 def advance_clock(monkeypatch, seconds):
-    clock = time.time_ns
-    monkeypatch.setattr(time, "time_ns", lambda: clock() + seconds * 10**9)
-    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+    ShiftedClock(monkeypatch).second = seconds
 
 
 def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here, north, monkeypatch):
@@ -208,3 +207,18 @@ def test_recipient_can_be_declared_only_for_an_export_in_an_unshared_policy(here
     ):
         assert "declared_recipient" in publish(coalition, f'{data_class}\ndeclared_recipient = "{name}"', 2)
     assert "Mailer" in publish("home", 'outgoing\nkeep = ["notes"]\ndeclared_recipient = "Mailer"', 0)
+
+
+def test_no_stop_is_signed_under_a_newer_certificate_than_the_permit(north, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    clock.day = 340
+    before_renewal = north.step("first", run="run")
+    north.comity("renew", "--yes")
+    clock.second = 120
+    after_renewal = north.step("second", run="run")
+
+    north.bridge.report_failure(FailureRequest(before_renewal.intent, "run", ["file_unusable"]))
+    north.bridge.report_failure(FailureRequest(after_renewal.intent, "run", ["personal_kept"]))
+
+    assert before_renewal.outcome == "execute"
+    assert list_signed(north) == [("blocked", "0", "personal_kept")]
