@@ -6,7 +6,7 @@ import trio
 import node_barrier
 from comity.node.clock import DAY_S
 from comity.node.core.service import CoalitionService
-from node_barrier import UNTIL_SETTLED_S, settle_async, track_activity
+from node_barrier import UNTIL_SETTLED_S, settle, settle_async, track_activity
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     APPROVED,
@@ -101,6 +101,11 @@ async def test_node_that_never_becomes_idle_fails_the_test(monkeypatch):
     monkeypatch.setattr(node_barrier, "HANG_S", 0.05)
     with track_activity("an endless call", lambda: True), pytest.raises(AssertionError):
         await settle_async()
+
+
+async def test_blocking_barrier_refuses_to_run_on_the_event_loop_of_the_nodes():
+    with track_activity("a call", lambda: True), pytest.raises(AssertionError):
+        settle()
 
 
 async def test_waits_for_tasks_that_can_still_run():

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from comity.node.cli.app import app
 from comity.node.cli.terminal.commands import _USAGE_ERROR
 from comity.node.os_utils import process_lock
-from node_barrier import settle
+from node_barrier import settle_other_threads
 
 
 @dataclass(frozen=True)
@@ -41,9 +41,9 @@ def get_root_command() -> Any:
 def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
     """Run a `comity` command in this process, and assert that it exits with `status` unless `status` is `None`.
 
-    In-process nodes settle before and after the command, so it sees what earlier calls did, and so do later calls.
+    Nodes in other threads settle before and after the command, so that no message is in flight at either point.
     """
-    settle()
+    settle_other_threads()
     command, exit_code = get_root_command(), None
     with CliRunner().isolation(env={"COMITY_HOME": None}) as (output, errors, _):
         try:
@@ -60,7 +60,7 @@ def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
             output.getvalue().decode(),
             errors.getvalue().decode(),
         )
-    settle()
+    settle_other_threads()
     assert status is None or result.status == status, (arguments, result)
     return result
 

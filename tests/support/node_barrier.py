@@ -61,14 +61,20 @@ async def settle_async() -> None:
 
 
 def settle() -> None:
-    """Wait until all nodes that run in other threads are settled.
+    """Wait until all nodes are settled. They can't run while their event loop blocks, so don't call this from it."""
+    assert _get_own_token() not in _busy_checks, "In an async test, call `await settle_async()` instead."
+    settle_other_threads()
 
-    Nodes on the caller's own event loop can't make progress while it blocks, so async code uses `settle_async`.
-    """
-    own_token = trio.lowlevel.current_trio_token() if trio.lowlevel.in_trio_run() else None
+
+def settle_other_threads() -> None:
+    """Wait until all nodes are settled, except for any that run on the caller's own event loop."""
     for token in list(_busy_checks):
-        if token is not own_token:
+        if token is not _get_own_token():
             _settle_event_loop(token)
+
+
+def _get_own_token() -> trio.lowlevel.TrioToken | None:
+    return trio.lowlevel.current_trio_token() if trio.lowlevel.in_trio_run() else None
 
 
 def _settle_event_loop(token: trio.lowlevel.TrioToken) -> None:

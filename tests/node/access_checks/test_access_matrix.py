@@ -21,6 +21,7 @@ from comity.node.client.step_schemas import CheckRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.sealing import encode_recipient_statement
 from older_stores import execute_sql
+from shifted_clock import ShiftedClock
 from study_coalitions import (
     INSTITUTE,
     NORTH,
@@ -373,9 +374,7 @@ def check_no_adverse_records(clinic):
 
 def check_work_may_continue(clinic):
     """All clocks jump past the end of the permits."""
-    seconds, nanoseconds, ahead = time.time, time.time_ns, clinic.begun.expires - int(time.time()) + 30
-    clinic.patch.setattr(time, "time", lambda: seconds() + ahead)
-    clinic.patch.setattr(time, "time_ns", lambda: nanoseconds() + ahead * 10**9)
+    ShiftedClock(clinic.patch).second = clinic.begun.expires - int(time.time()) + 30
     yield
 
 

@@ -26,6 +26,7 @@ from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.formats import UnwritableError
 from masking_samples import compute_pseudonym
+from shifted_clock import ShiftedClock
 from study_coalitions import StudyMember, build_policy_toml, run_study_harness
 
 pytestmark = pytest.mark.xdist_group("replaced_values")
@@ -328,9 +329,7 @@ def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pyte
         )
         begun, late = map(client.submit_step, forms)
         start_outputs(client, forms[0], begun, begun.outputs, has_read=False)
-        clock, ahead = time.time_ns, (late.expires + 1) * 10**9 - time.time_ns()
-        monkeypatch.setattr(time, "time_ns", lambda: clock() + ahead)
-        monkeypatch.setattr(time, "time", lambda: (clock() + ahead) / 10**9)
+        ShiftedClock(monkeypatch).second = late.expires + 1 - int(time.time())
         assert fetch_permit_values(client, begun.intent).keys
         with pytest.raises(NodeError, match="has expired"):
             fetch_permit_values(client, late.intent)

@@ -22,6 +22,7 @@ from comity.node.client.command_schemas import VerificationRequest
 from comity.node.clock import HOUR_S, SystemClock
 from command_line import run_comity
 from in_process_nodes import BackdatedStartClock
+from node_barrier import settle
 from study_coalitions import back_up_node, build_policy_toml, prune_decisions, restore_node, wait_until_truthy
 
 pytestmark = pytest.mark.slow_file
@@ -32,11 +33,16 @@ def after_hours(monkeypatch):
     """Sets the clocks of all nodes ahead."""
     monkeypatch.setattr(voucher_collector, "FULL_ROUND_INTERVAL_S", 0.0)
     monkeypatch.setattr(BackdatedStartClock, "now", lambda self: int(self.get_precise_time()))
-    return lambda hours: monkeypatch.setattr(
-        BackdatedStartClock,
-        "get_precise_time",
-        lambda self: SystemClock.get_precise_time(self) + hours * HOUR_S,
-    )
+
+    def set_clocks_ahead(hours):
+        settle()
+        monkeypatch.setattr(
+            BackdatedStartClock,
+            "get_precise_time",
+            lambda self: SystemClock.get_precise_time(self) + hours * HOUR_S,
+        )
+
+    return set_clocks_ahead
 
 
 def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours, here):
