@@ -1,21 +1,27 @@
 """Tests the rules that select the landing tier, and that the tier has a real test of every integration."""
 
-import re
 import tomllib
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dbt_warehouses import CI_ADAPTERS
-from landing_tier import COLLECTED_CASES, Case, TierRules, read_rules, select_tier
+from landing_tier import (
+    COLLECTED_CASES,
+    Case,
+    TierRules,
+    TierSettings,
+    list_tests_at,
+    read_rules,
+    read_settings,
+    select_tier,
+)
 from recorded_durations import read_durations
 
 ROOT = Path(__file__).resolve().parents[1]
-RULES = read_rules(ROOT)
-SAMPLE_RULES = TierRules(cheap_case_s=1, cheap_function_s=5, required={}, integrations={}, threat_tests=())
+SETTINGS = read_settings(ROOT)
 OTHER_INTEGRATIONS = (
-    "dagster-daemon", "dagster-dbt", "python-step", "exec", "browser", "oidc", "tpm", "helm", "kubernetes-api",
+    "dagster-dbt", "python-step", "exec", "browser", "oidc", "tpm", "helm", "kubernetes-api",
     "systemd", "wheel", "http-proxy", "reverse-proxy", "prometheus", "openlineage",
 )  # fmt: skip
 """The integrations that have no extra, engine adapter, or dbt adapter from which a test could discover them."""
@@ -29,8 +35,12 @@ def list_integrations():
     return sorted({*extras, *engines, *dbt_adapters, *OTHER_INTEGRATIONS})
 
 
-def select(durations, rules=SAMPLE_RULES, more=()):
+def select(durations, more=(), threat_tests=(), older_tests=("a", "b"), named=()):
     """Return the tier of the slow tests in `durations` and the additional cases in `more`."""
+    settings = TierSettings(
+        cheap_case_s=1, recent_test_s=5, recent_since="", required={}, integrations={"sample": list(named)}
+    )
+    rules = TierRules(settings, threat_tests, older_tests)
     return select_tier([*map(Case, durations), *more], durations, rules)
 
 
@@ -39,50 +49,74 @@ def test_includes_every_cheap_case_and_no_expensive_one():
 
 
 def test_includes_quick_test_whatever_its_duration():
-    assert select_tier([Case("f::a", is_slow=False)], {"f::a": 60}, SAMPLE_RULES) == {"f::a"}
+    assert select({"f::a": 60}, more=[Case("f::a", is_slow=False)]) == {"f::a"}
 
 
 def test_includes_case_without_recorded_duration():
     assert select({"f::a[old]": 60}, more=[Case("f::a[new]"), Case("f::b")]) == {"f::a[new]", "f::b"}
 
 
-def test_includes_cheapest_case_of_moderately_expensive_test():
-    assert select({"f::a[1]": 4, "f::a[2]": 3, "f::b[1]": 6, "f::b[2]": 7}) == {"f::a[2]"}
+def test_includes_cheapest_case_of_recent_test_up_to_a_limit():
+    assert select({"f::a": 3, "f::new[1]": 4, "f::new[2]": 3, "f::expensive": 6}) == {"f::new[2]"}
+
+
+def test_older_tests_are_those_of_the_given_revision():
+    older = list_tests_at(ROOT, "50a9b6572")
+    assert "test_ci_runs_every_threat_test" in older
+    assert "test_older_tests_are_those_of_the_given_revision" not in older
+    assert list_tests_at(ROOT, SETTINGS.recent_since), (
+        "`recent_since` in tests/landing.toml isn't in this clone."
+    )
 
 
 def test_includes_one_case_of_expensive_threat_test():
-    rules = replace(SAMPLE_RULES, threat_tests={"a"})
-    assert select({"f::a[1]": 90, "f::a[2]": 60, "f::b": 60}, rules) == {"f::a[2]"}
+    assert select({"f::a[1]": 90, "f::a[2]": 60, "f::b": 60}, threat_tests={"a"}) == {"f::a[2]"}
 
 
 def test_skipped_case_does_not_stand_in_for_threat_test():
-    rules = replace(SAMPLE_RULES, threat_tests={"a"})
-    assert "f::a[1]" in select({"f::a[1]": 90}, rules, more=[Case("f::a[thorough]", is_skipped=True)])
+    skipped = Case("f::a[thorough]", is_skipped=True)
+    assert "f::a[1]" in select({"f::a[1]": 90}, more=[skipped], threat_tests={"a"})
 
 
 def test_includes_named_cases_whatever_their_duration():
-    rules = replace(SAMPLE_RULES, required={"demo": ["f::a"]}, integrations={"spark": ["f::b[2]"]})
-    assert select({"f::a": 90, "f::b[1]": 60, "f::b[2]": 90}, rules) == {"f::a", "f::b[2]"}
+    assert select({"f::a[1]": 60, "f::a[2]": 90}, named=["f::a[2]"]) == {"f::a[2]"}
+
+
+@pytest.mark.parametrize("text", ["[requierd]", "cheap_case_s = [", 'cheap_case_s = "1"'])
+def test_invalid_settings_are_a_usage_error(tmp_path, text):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/landing.toml").write_text(text)
+    with pytest.raises(pytest.UsageError):
+        read_settings(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["leak-episodes", "short-demo", "upgrade"])
+def test_required_scenario_is_in_tier(name):
+    assert SETTINGS.required.get(name), f"Add {name} to [required] in tests/landing.toml."
 
 
 @pytest.mark.parametrize("integration", list_integrations())
 def test_every_integration_has_test_in_tier(integration):
-    assert RULES.integrations.get(integration), f"Add a real test of {integration} to tests/landing.toml."
+    assert SETTINGS.integrations.get(integration), f"Add a real test of {integration} to tests/landing.toml."
 
 
 def test_named_tests_exist():
-    for test in RULES.list_named_tests():
+    for test in SETTINGS.list_named_tests():
         file, _, name = test.partition("::")
-        source = (ROOT / file).read_text(encoding="utf-8")
-        assert re.search(rf"def {name.partition('[')[0]}\(", source), test
+        path = ROOT / file
+        is_defined = path.is_file() and f"def {name.partition('[')[0]}(" in path.read_text(encoding="utf-8")
+        assert is_defined, f"tests/landing.toml lists {test}, which doesn't exist."
 
 
 def test_named_cases_and_threat_tests_run_in_tier(request):
     """Parameters and skips are known only after collection, so this needs a run that collects every file."""
     if request.config.option.file_or_dir or request.config.option.markexpr:
-        pytest.skip("Only some test files were collected.")
+        pytest.skip(f"This needs all test files. Run: scripts/test -n0 -k {request.node.name}")
     cases = request.config.stash[COLLECTED_CASES]
-    selected = select_tier(cases, read_durations(ROOT), RULES)
+    rules = read_rules(ROOT)
+    selected = select_tier(cases, read_durations(ROOT), rules)
     running = [case for case in cases if case.id in selected and not case.is_skipped]
-    assert set(RULES.list_named_tests()) - {case.id for case in running} == set()
-    assert set(RULES.threat_tests) - {case.function.rpartition("::")[2] for case in running} == set()
+    missing = set(SETTINGS.list_named_tests()) - {case.id for case in running}
+    assert not missing, "These cases in tests/landing.toml don't exist, or are skipped."
+    missing = set(rules.threat_tests) - {case.function_name for case in running}
+    assert not missing, "These tests in tests/threats.toml don't exist, or are skipped."

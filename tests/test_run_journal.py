@@ -85,6 +85,7 @@ def test_resumes_with_workers_after_one_has_crashed(project):
     workers = ("-n", "1", "--dist", "loadgroup")
     status, _ = run_suite(project, *workers, "--max-worker-restart=0", fault="crash")
     assert status == 1
+    assert read_journal(project / JOURNAL)[-1]["test"] == "tests/test_sample.py::test_second"
     assert run_suite(project, *workers, "--resume") == (0, ["test_second", "test_third"])
     assert run_suite(project, *workers, "--resume") == (0, [])
 
@@ -100,6 +101,7 @@ def test_new_run_forgets_earlier_results(project):
     assert run_suite(project) == (0, ALL)
     run_suite(project, fault="crash")
     assert run_suite(project, "--resume") == (0, ["test_second", "test_third"])
+    assert len(read_journal(project / JOURNAL.with_suffix(".previous.jsonl"))) == len(ALL)
 
 
 @pytest.mark.slow

@@ -6,12 +6,15 @@ changed files, so the same commit always runs the same tests. CONTRIBUTING.md li
 
 from __future__ import annotations
 
+import re
+import subprocess
 import tomllib
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from recorded_durations import read_durations
@@ -31,16 +34,19 @@ class Case:
         """The test's ID without its parameters."""
         return self.id.partition("[")[0]
 
+    @property
+    def function_name(self) -> str:
+        return self.function.rpartition("::")[2]
 
-@dataclass(frozen=True)
-class TierRules:
-    """The settings of `tests/landing.toml`, which explains each of them, and the names of the threat tests."""
+
+class TierSettings(msgspec.Struct, forbid_unknown_fields=True):
+    """The contents of `tests/landing.toml`, which explains each setting."""
 
     cheap_case_s: float
-    cheap_function_s: float
-    required: Mapping[str, Sequence[str]]
-    integrations: Mapping[str, Sequence[str]]
-    threat_tests: Collection[str]
+    recent_test_s: float
+    recent_since: str
+    required: dict[str, list[str]]
+    integrations: dict[str, list[str]]
 
     def list_named_tests(self) -> list[str]:
         names = []
@@ -49,42 +55,73 @@ class TierRules:
         return names
 
 
+@dataclass(frozen=True)
+class TierRules:
+    """Everything that determines the tier, apart from the durations. Tests are identified by their function names."""
+
+    settings: TierSettings
+    threat_tests: Collection[str]
+    older_tests: Collection[str]
+
+
 COLLECTED_CASES = pytest.StashKey[list[Case]]()
 """Every case that pytest collected, including those that are deselected later."""
 
 
+def read_settings(root: Path) -> TierSettings:
+    try:
+        return msgspec.toml.decode((root / "tests/landing.toml").read_bytes(), type=TierSettings)
+    except msgspec.DecodeError as exc:
+        raise pytest.UsageError(f"tests/landing.toml is invalid: {exc}") from exc
+
+
 def read_rules(root: Path) -> TierRules:
-    settings = tomllib.loads((root / "tests/landing.toml").read_text(encoding="utf-8"))
+    settings = read_settings(root)
     threat_tests = set()
     for threats in tomllib.loads((root / "tests/threats.toml").read_text(encoding="utf-8")).values():
         for threat in threats:
             threat_tests.update(threat["tests"])
-    return TierRules(**settings, threat_tests=threat_tests)
+    return TierRules(settings, threat_tests, list_tests_at(root, settings.recent_since))
+
+
+def list_tests_at(root: Path, revision: str) -> set[str]:
+    """Return the names of a revision's test functions. Without that revision, all tests count as recent."""
+    command = ["git", "grep", "-h", "def test_", revision, "--", "tests"]
+    found = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    return set(re.findall(r"def (test_\w+)", found.stdout))
 
 
 def select_tier(cases: Sequence[Case], durations: Mapping[str, float], rules: TierRules) -> set[str]:
     """Return the IDs of the cases in the landing tier."""
-    named = set(rules.list_named_tests())
+    named = set(rules.settings.list_named_tests())
+    cheap_s = rules.settings.cheap_case_s
     selected = set()
     by_function = defaultdict(list)
     for case in cases:
         seconds = durations.get(case.id)
-        if not case.is_slow or seconds is None or seconds <= rules.cheap_case_s or case.id in named:
+        if not case.is_slow or seconds is None or seconds <= cheap_s or case.id in named:
             selected.add(case.id)
         if not case.is_skipped:
-            by_function[case.function].append(case.id)
-    for function, ids in by_function.items():
-        if not selected.isdisjoint(ids):
+            by_function[case.function].append(case)
+    for alternatives in by_function.values():
+        if any(case.id in selected for case in alternatives):
             continue
-        cheapest = min(ids, key=durations.__getitem__)
-        is_threat_test = function.rpartition("::")[2] in rules.threat_tests
-        if is_threat_test or durations[cheapest] <= rules.cheap_function_s:
-            selected.add(cheapest)
+        cheapest = min(alternatives, key=lambda case: durations[case.id])
+        is_recent = cheapest.function_name not in rules.older_tests
+        is_affordable = durations[cheapest.id] <= rules.settings.recent_test_s
+        if cheapest.function_name in rules.threat_tests or (is_recent and is_affordable):
+            selected.add(cheapest.id)
     return selected
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--landing", action="store_true", help="Run only the tests in the landing tier.")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Report invalid settings now, because an error in a worker's collection would be shown as a crash."""
+    if config.option.landing:
+        read_settings(config.rootpath)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -61,16 +61,18 @@ def compute_durations(entries: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     return durations
 
 
-def update_durations(root: Path) -> int:
-    """Merge the journal's durations into the file, forget deleted tests, and return how many tests are recorded."""
+def update_durations(root: Path) -> str:
+    """Merge the journal's durations into the file, forget deleted tests, and return a summary."""
     measured = compute_durations(read_journal(root / JOURNAL))
     durations = _drop_deleted_tests(root, read_durations(root))
+    changed = 0
     for test, seconds in measured.items():
         recorded = durations.get(test)
         if recorded is None or not recorded / NOISE_FACTOR <= seconds <= recorded * NOISE_FACTOR:
             durations[test] = seconds
+            changed += 1
     write_durations(root, durations)
-    return len(durations)
+    return f"The last run measured {len(measured)} of {len(durations)} slow tests. Changes to {DURATIONS}: {changed}."
 
 
 def _drop_deleted_tests(root: Path, durations: Mapping[str, float]) -> dict[str, float]:
@@ -93,4 +95,4 @@ def _get_file(test: str) -> str:
 if __name__ == "__main__":
     if not read_journal(JOURNAL):
         sys.exit("No durations have been measured in this clone. To measure them, run: scripts/test --all")
-    sys.stdout.write(f"{DURATIONS} now has the durations of {update_durations(Path())} slow tests.\n")
+    sys.stdout.write(update_durations(Path()) + "\n")

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,7 @@ JOURNAL = Path(".pytest_cache/journal.jsonl")
 NAME_CHARS_MAX = 200
 """Some tests have whole documents as parameters, which would bloat the journal and the recorded durations."""
 
+_NARROWING_OPTIONS = ("file_or_dir", "keyword", "markexpr", "deselect", "ignore", "lf", "landing")
 _PASSED = pytest.StashKey[list[str]]()
 
 
@@ -59,7 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.resume and not config.option.journal:
         raise pytest.UsageError("Only the full suite can resume. Run: scripts/test --all --resume")
     # A run of a few selected tests must not replace the journal of the full suite.
-    is_narrowed = config.option.file_or_dir or config.option.keyword or config.option.markexpr
+    is_narrowed = any(config.getoption(name, None) for name in _NARROWING_OPTIONS)
     if not config.option.journal or (is_narrowed and not config.option.resume):
         return
     config.pluginmanager.register(ResultAnnotator())
@@ -131,6 +134,11 @@ class JournalWriter:
         latest = {entry["test"]: entry["outcome"] for entry in self._earlier}
         self.passed_earlier = [test for test, outcome in latest.items() if outcome == "passed"]
 
+    def pytest_report_header(self, config: pytest.Config) -> str | None:
+        if config.option.resume and not self._earlier:
+            return "comity: There is no earlier run to resume, so all tests will run."
+        return None
+
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node: Any) -> None:
         node.workerinput["passed_tests"] = self.passed_earlier
@@ -139,9 +147,12 @@ class JournalWriter:
         if report.failed:
             self._failed.add(report.nodeid)
         entry = getattr(report, "journal_entry", None)
+        # xdist reports a crashed worker outside the phases of its test, which therefore has no entry yet.
+        if report.when == "???":
+            entry = {"test": re.sub(r"@[^\]]*$", "", report.nodeid)}
         if entry is None:
             return
-        # A failed subtest has its own report, and leaves the reports of the test's phases unchanged.
+        # A crash or a failed subtest has its own report, and fails the test even if all of its phases pass.
         if report.nodeid in self._failed:
             entry["outcome"] = "failed"
         with self._path.open("a", encoding="utf-8") as file:
@@ -153,6 +164,8 @@ class JournalWriter:
         if session.config.option.collectonly:
             return
         self._path.parent.mkdir(exist_ok=True)
+        if self._path.exists() and not session.config.option.resume:
+            self._path.replace(self._path.with_suffix(".previous.jsonl"))
         draft = self._path.with_suffix(".new")
         draft.write_text("".join(json.dumps(entry) + "\n" for entry in self._earlier), encoding="utf-8")
         draft.replace(self._path)
@@ -163,19 +176,16 @@ class JournalWriter:
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
         if self._earlier:
-            revisions = ", ".join(dict.fromkeys(entry["revision"] for entry in self._earlier))
             terminalreporter.section("resumed run")
-            terminalreporter.line(
-                f"Not run again: {len(self.passed_earlier)} tests that passed on {revisions}."
-            )
-            for test in dict.fromkeys(
-                entry["test"] for entry in self._earlier if entry["outcome"] == "failed"
-            ):
+            passed = [entry for entry in self._earlier if entry["outcome"] == "passed"]
+            for revision, count in Counter(entry["revision"] for entry in passed).items():
+                terminalreporter.line(f"Tests that passed on {revision}, and were not repeated: {count}")
+            failed = [entry["test"] for entry in self._earlier if entry["outcome"] == "failed"]
+            for test in dict.fromkeys(failed):
                 terminalreporter.line(f"Failed earlier: {test}")
         if exitstatus in (pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.INTERRUPTED):
-            terminalreporter.line(
-                "To run only the tests that have not passed yet, repeat the command with --resume."
-            )
+            terminalreporter.section("to run the tests that have not passed yet")
+            terminalreporter.line(".ci/run --all --resume")
 
 
 def _describe_revision(root: Path) -> str:
