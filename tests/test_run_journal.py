@@ -1,5 +1,6 @@
 """Tests that the full suite resumes after a failure or an interruption, and that its durations are recorded."""
 
+import json
 import os
 import subprocess
 import sys
@@ -132,6 +133,20 @@ def test_records_passed_tests_and_forgets_deleted_ones(project):
     assert sorted(durations) == ALL
     assert durations["test_first"] < earlier["test_first"]
     assert durations["test_second"] == earlier["test_second"]
+
+
+@pytest.mark.parametrize(("measured", "expected"), [(0.4, 0.4), (0.6, 1.0), (1.9, 1.0), (2.1, 2.1)])
+def test_duration_is_replaced_only_if_it_changes_by_more_than_noise(project, measured, expected):
+    test = "tests/test_sample.py::test_first"
+    write_durations(project, {test: 1.0})
+    entry = {"test": test, "outcome": "passed", "slow": True, "seconds": measured, "shared_fixtures": {}}
+    journal = project / JOURNAL
+    journal.parent.mkdir()
+    journal.write_text(json.dumps(entry))
+
+    update_durations(project)
+
+    assert read_durations(project) == {test: expected}
 
 
 def test_tests_share_the_cost_of_their_fixture():

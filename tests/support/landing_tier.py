@@ -1,7 +1,7 @@
 """A pytest plugin that selects the landing tier, the tests that every change must pass (`scripts/test --landing`).
 
-The tier is chosen from `tests/durations.json`, `tests/landing.toml`, and `tests/threats.toml`, and never from the
-changed files, so the same commit always runs the same tests. CONTRIBUTING.md lists the rules.
+The tier is chosen from `tests/durations.json`, `tests/landing.toml`, `tests/threats.toml`, and the test names at one
+earlier revision. It doesn't depend on which source files changed. CONTRIBUTING.md lists the rules.
 """
 
 from __future__ import annotations
