@@ -172,7 +172,7 @@ class PeriodicTasks:
         """Repeatedly mark versions as out of date once the grace period for a consent withdrawal has ended.
 
         Each coalition has its own instance of this task, which runs the check whenever a policy arrives. The instance
-        for the node's first coalition also runs the check once a minute.
+        for the coalition that was opened first also runs the check once a minute.
 
         The task also fetches the records of versions that partners have marked as out of date, so that `comity uses`
         and audit reports can list those versions.
@@ -182,7 +182,7 @@ class PeriodicTasks:
             with trio.move_on_after(REFRESH_INTERVAL_S):
                 await changed.wait()
             has_changed, changed = changed.is_set(), self.service.get_governance_change_event()
-            if has_changed or self.core is self.core.coalitions.first:
+            if has_changed or self.core is next(iter(self.core.coalitions)):
                 await expire_withdrawal_periods(self.service, self.directory.home, math.inf)
             if not self.core.is_sole_member:
                 await self.service.fetch_missing_records(

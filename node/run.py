@@ -8,8 +8,8 @@ worker thread, the peer connections, and the servers.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -28,18 +28,21 @@ from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.share_service import ShareService
 from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
+from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.asset_coverage import load_coverage, write_coverage_file
 from comity.node.coalition.invitations import InvitationServer, InvitingCoalition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.gossip_task import GossipTask
+from comity.node.core.node_state import STATE_UNAVAILABLE_NOTICE, NodeState
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import PeerTracker
 from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, WorkerThread
 from comity.node.maintenance.coalition_store_repair import repair_coalition_stores
+from comity.node.maintenance.misplaced_state import move_misplaced_state
 from comity.node.node_dir.data_keys import ensure_data_secret
 from comity.node.node_dir.metrics_token import read_metrics_token
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -52,6 +55,7 @@ from comity.node.startup import (
     describe_coalition_error,
     open_core,
     open_cores,
+    open_main_store,
     read_joined_coalition,
     read_node_directory,
     update_covered_assets_file,
@@ -207,6 +211,7 @@ async def _run_with_restarts(
     open_stores: list[Store] = []
     requests = AgentRequestStore(directory.home.agent_requests, directory.config.agents_days * DAY_S)
     failed: dict[NodeDirectory, str] = {}
+    failed_stores: set[Path] = set()
     stop_requested: trio.Event | None = None
 
     def open_tracked_store(path: Path) -> Store:
@@ -239,8 +244,17 @@ async def _run_with_restarts(
                 node: _Node | None = None
                 try:
                     async with trio.open_nursery() as nursery:
-                        open_coalition = partial(open_core, open_tracked_store, clock, metrics)
-                        node = _Node(directory, worker, metrics, nursery, open_coalition, requests, failed)
+                        node = _Node(
+                            directory,
+                            worker,
+                            metrics,
+                            nursery,
+                            clock,
+                            open_tracked_store,
+                            requests,
+                            failed,
+                            failed_stores,
+                        )
                         await serve_until_stopped(node, signals)
                 except Exception:
                     if node is None or not node.is_restart_requested:
@@ -282,9 +296,9 @@ class _Node:
     """A running node, which consists of the components for each coalition and the servers that they share.
 
     Attributes:
-        open_coalition: A function that builds the object that manages a coalition's records (`CoalitionCore`). It runs
-            on the worker thread.
         failed: The coalitions that have failed since this process started, each with the reason.
+        failed_stores: The databases that have failed since this process started.
+        _detached_store: The main store, if it is open only for the node-wide state, without its coalition.
         _unavailable: The unavailable coalitions, each with the modification time of its `coalition.toml`. The node
             tries to open a coalition again when that file changes.
     """
@@ -293,10 +307,13 @@ class _Node:
     worker: WorkerThread
     metrics: Metrics
     nursery: trio.Nursery
-    open_coalition: Callable[[NodeDirectoryContents], CoalitionCore]
+    clock: Clock
+    make_store: StoreFactory
     agent_requests: AgentRequestStore
     failed: dict[NodeDirectory, str]
+    failed_stores: set[Path]
     is_restart_requested: bool = False
+    _detached_store: Store | None = None
     _unavailable: dict[NodeDirectory, tuple[CoalitionCoverage, int]] = field(
         default_factory=dict[NodeDirectory, tuple[CoalitionCoverage, int]]
     )
@@ -317,6 +334,14 @@ class _Node:
     def first_service(self) -> CoalitionService:
         return next(iter(self._services.values()))
 
+    @property
+    def main_home(self) -> NodeDirectory:
+        """The location of the first coalition that the node joined, whose store also has the node-wide state."""
+        return NodeDirectory(self.directory.home.path)
+
+    def open_coalition(self, directory: NodeDirectoryContents) -> CoalitionCore:
+        return open_core(self.make_store, self.clock, self.metrics, directory)
+
     async def start(self, make_transport: TransportFactory) -> None:
         """Open every coalition and then start the servers, so that no step is decided until all policies are loaded."""
         cores, unavailable = await self.worker.run(
@@ -326,6 +351,8 @@ class _Node:
             await self.worker.run(partial(self._register_core, directory, core)): directory
             for directory, core in cores
         }
+        with self._restart_on_store_error():
+            await self.worker.run(self._attach_node_state)
         for home, problem in unavailable.items():
             await self.worker.run(partial(self._mark_unavailable, home, problem))
         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
@@ -359,6 +386,25 @@ class _Node:
         self.nursery.start_soon(self.sharing.uploads.run)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
+    def _attach_node_state(self) -> None:
+        """Give all coalitions the state in the main store, if it can be opened. This runs on the worker thread.
+
+        Raises:
+            `StoreError`: if a store fails while misplaced rows are being moved. The state is then unavailable.
+        """
+        core = self.first_service.core
+        path = self.main_home.resolve_store_path(self.directory.config.store)
+        service = self._services.get(self.main_home)
+        if service is None and self._detached_store is None and path not in self.failed_stores:
+            self._detached_store = open_main_store(self.make_store, path)
+        store = service.core.store if service is not None else self._detached_store
+        core.coalitions.node_state = NodeState(store or core.store, is_available=store is not None)
+        try:
+            move_misplaced_state(core)
+        except StoreError:
+            core.coalitions.node_state = NodeState(core.store, is_available=False)
+            raise
+
     def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
         """Add an opened coalition to the running node, and return the `CoalitionService` that serves it.
 
@@ -380,6 +426,8 @@ class _Node:
 
         This runs on the worker thread.
         """
+        if home == self.main_home and not self.first_service.core.coalitions.node_state.is_available:
+            problem = join_sentences(problem, STATE_UNAVAILABLE_NOTICE)
         coverage = msgspec.structs.replace(load_coverage(home), problem=problem)
         self._unavailable[home] = coverage, _get_coalition_file_mtime(home)
         self.first_service.core.coalitions.unavailable = [
@@ -389,6 +437,14 @@ class _Node:
         # Commands read the reason from this file. Ignore write errors, because the disk may be full.
         with suppress(ConfigError):
             write_coverage_file(home, coverage)
+
+    @contextmanager
+    def _restart_on_store_error(self) -> Generator[None]:
+        try:
+            yield
+        except StoreError as exc:
+            self._restart_without(self.main_home, exc)
+            raise
 
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Restart the node without a coalition that has failed, if the node has another working coalition.
@@ -407,7 +463,7 @@ class _Node:
                         coalition_home.governed_assets_file,
                     ),
                 )
-                for coalition_home in self._services
+                for coalition_home in (*self._services, self.main_home)
             )
             home = next(
                 (
@@ -417,6 +473,8 @@ class _Node:
                 ),
                 home,
             )
+            if str(store_path := home.resolve_store_path(self.directory.config.store)) in str(cause):
+                self.failed_stores.add(store_path)
         remaining_cores = [
             other.core
             for coalition_home, other in self._services.items()
@@ -551,9 +609,12 @@ class _Node:
                 ):
                     continue
                 self.failed.pop(home, None)
+                self.failed_stores.discard(home.resolve_store_path(self.directory.config.store))
                 # Shield this, so that a canceled request cannot leave a core without its tasks.
                 with trio.CancelScope(shield=True):
-                    if opened := await self.worker.run(partial(self._open_additional_coalition, home)):
+                    with self._restart_on_store_error():
+                        opened = await self.worker.run(partial(self._open_additional_coalition, home))
+                    if opened:
                         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
                         await self._start_coalition(*opened)
                         log.info("coalition_joined", coalition=opened[1].core.coalition.hex())
@@ -565,15 +626,22 @@ class _Node:
 
         This runs on the worker thread.
         """
+        if home == self.main_home and self._detached_store is not None:
+            with suppress(StoreError):
+                self._detached_store.close()
+            self._detached_store = None
         try:
             for service in self._services.values():
                 update_covered_assets_file(service.core)
             directory = read_joined_coalition(self.directory, home)
-            return directory, self._register_core(directory, self.open_coalition(directory))
+            service = self._register_core(directory, self.open_coalition(directory))
         except Exception as exc:  # noqa: BLE001  a corrupt store can raise any error
             log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  the message gives the reason
+            self._attach_node_state()
             self._mark_unavailable(home, describe_coalition_error(exc))
             return None
+        self._attach_node_state()
+        return directory, service
 
     async def _poll_for_joined_coalitions(self) -> None:
         """Poll for newly joined coalitions, in case the command that joined one could not reach the running node."""

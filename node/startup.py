@@ -32,6 +32,7 @@ from comity.node.core.control_records import list_control_records
 from comity.node.core.core import CoalitionCore, CoreCallbacks
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.lost_records import MARGIN_S, determine_loss_start_time
+from comity.node.core.node_state import NodeState
 from comity.node.core.own_log import NodeLog
 from comity.node.intents.execution import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
@@ -174,6 +175,7 @@ def open_core(
         if _is_store_empty(store) and _has_run_before(directory):
             log.warning("store_made_anew", store=str(path))
             store.mark_as_copy(clock.now())
+            store.mark_as_replacement()
         store.on_commit = metrics.commit_seconds.observe
         core = build_core(directory, store, clock, metrics)
         if directory.home.coalition_dir_name and not directory.home.run_marker.exists():
@@ -184,6 +186,23 @@ def open_core(
             store.close()
         raise
     return core
+
+
+def open_main_store(make_store: Callable[[Path], Store], path: Path) -> Store | None:
+    """Open the store of an unavailable first coalition for its node-wide state, or return `None` if it is unusable."""
+    # An empty store doesn't have the state, and creating one would hide that the real store is missing.
+    if not path.is_file() or not path.stat().st_size:
+        return None
+    try:
+        store = make_store(path)
+    except Exception:  # noqa: BLE001  a corrupt store can raise any error
+        return None
+    with suppress(StoreError):
+        if not _is_store_empty(store):
+            return store
+    with suppress(StoreError):
+        store.close()
+    return None
 
 
 def open_cores(
@@ -359,6 +378,7 @@ def build_core(
         )
     except VerificationError as exc:
         raise ConfigError(f"{directory.home.coalition} failed verification: {exc}") from exc
+    core.coalitions.node_state = NodeState(store, is_available=not directory.home.coalition_dir_name)
     core.was_disk_reverted, core.key_renewal_command = has_stopped, format_renew_command(directory.home)
     admission = core.admit_records(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:

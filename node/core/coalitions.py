@@ -24,6 +24,7 @@ from comity.node.clock import Clock
 from comity.node.core.batches import split_into_frames
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.identity import NodeIdentity
+from comity.node.core.node_state import NodeState
 from comity.node.core.outgoing import Outgoing, OutgoingRecords
 from comity.node.core.own_log import NodeLog
 from comity.node.core.versions_to_recheck import VersionsToRecheck
@@ -184,11 +185,13 @@ def get_certificate_expiry(core: BaseCore) -> int | None:
 class CoreRegistry(Generic[C]):
     """A node's collection of cores, the objects that each serve one coalition.
 
-    The core of the node's first coalition comes first.
+    The cores are in the order in which they were opened, so the first one isn't always the same coalition's.
     """
 
     def __init__(self, first: C) -> None:
         self._cores = [first]
+        self.node_state = NodeState(first.store)
+        """The state that belongs to no particular coalition."""
         self.unavailable: Sequence[CoalitionCoverage] = ()
         """The coalitions in the node directory that the node could not open, or had to close. They have no core."""
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
@@ -204,14 +207,6 @@ class CoreRegistry(Generic[C]):
 
     def __iter__(self) -> Iterator[C]:
         return iter(self._cores)
-
-    @property
-    def first(self) -> C:
-        """The core (per-coalition state) of the node's first coalition.
-
-        Its store also contains data that belongs to no coalition, such as the runs that the launch gate has paused.
-        """
-        return self._cores[0]
 
     @property
     def has_multiple(self) -> bool:

@@ -1,6 +1,7 @@
 """Looks up whether the node has checked a shared version's file, and whether that file is the one in the record.
 
-The node saves a *marker* for every upload. A file without a marker was uploaded before Comity 0.7.0.
+The node saves a *marker* for every upload. A file without a marker was uploaded before Comity 0.7.0, or its marker was
+lost with the node's main store. The functions that read markers raise `governance_missing` while it is unavailable.
 
 Spec: docs/spec/sharing.md.
 """
@@ -42,12 +43,12 @@ class Mismatch(NamedTuple):
 
 def find_marker(core: CoalitionCore, version: MaterializationRecord) -> FileCheckRow | None:
     name = get_version_file_name(version)
-    return core.coalitions.first.store.find(FileCheckRow, version.asset, version.partition, name)
+    return core.coalitions.node_state.find(FileCheckRow, version.asset, version.partition, name)
 
 
 def was_upload_rejected(core: CoalitionCore, version: MaterializationRecord) -> bool:
     name = format_rejection_name(version.generation, version.start)
-    return core.coalitions.first.store.find(FileCheckRow, version.asset, version.partition, name) is not None
+    return core.coalitions.node_state.find(FileCheckRow, version.asset, version.partition, name) is not None
 
 
 def find_mismatch(
@@ -110,7 +111,7 @@ def list_unchecked_partitions(
     )
     # Loading thousands of records would delay votes, so skip the versions whose uploads were all checked.
     is_checked = dict[tuple[str, int], bool]()
-    for marker in core.coalitions.first.store.find_all(FileCheckRow, asset):
+    for marker in core.coalitions.node_state.find_all(FileCheckRow, asset):
         key = marker.partition, parse_generation(marker.name)
         is_checked[key] = (
             is_checked.get(key, True) and _get_marker_level(marker, is_closed=is_closed) not in lacking
@@ -148,6 +149,8 @@ def explain_unserved_file(core: CoalitionCore, version: Version, *, requires_ful
             return f"{subject} has unknown columns and predates the allowlist, so its writer must materialize it again"
         if _is_file_outdated(core, version):
             return f"{subject} may have data that the current rules withhold, so its writer must materialize it again"
+    elif core.coalitions.node_state.was_lost and get_check_level(core, version) == "none":
+        return f"{subject} may have failed a check whose result was lost, so its writer must materialize it again"
     if requires_full_check and get_check_level(core, version) not in ("full", "not_needed"):
         return f'{subject} was not checked with check_shares = "required", so its writer must materialize it again'
     return ""

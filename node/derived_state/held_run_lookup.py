@@ -97,11 +97,8 @@ class HeldRun:
 
 
 def get_held_run_store(core: CoalitionCore) -> Store:
-    """Return the store that tracks held runs, which are paused in an orchestrator's queue until they are permitted.
-
-    A run belongs to no particular coalition, so the store of the node's first coalition is used.
-    """
-    return core.coalitions.first.store
+    """Return the store that tracks held runs, which are paused in an orchestrator's queue until they are permitted."""
+    return core.coalitions.node_state.held_run_store
 
 
 def list_held_runs(core: CoalitionCore) -> list[HeldRun]:

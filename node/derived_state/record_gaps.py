@@ -23,7 +23,11 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
-from comity.node.derived_state.gap_descriptions import describe_gap, describe_view_gap
+from comity.node.derived_state.gap_descriptions import (
+    describe_gap,
+    describe_unreadable_facts,
+    describe_view_gap,
+)
 from comity.node.derived_state.unfinished_starts import has_unfinished_start
 from comity.node.derived_state.versions import (
     Version,
@@ -78,6 +82,10 @@ def find_record_gaps(
     """
     if version.member != core.identity.member:
         return []
+    if not core.coalitions.node_state.is_available and _needs_facts(core, version):
+        # Released clients reject unknown kinds, so this uses the kind of gap that can't be ruled out.
+        kind = "view_source" if version.body.content.bound_by else "lost_write"
+        return [describe_unreadable_facts(core, version, kind)]
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [describe_gap(core, version, kind) for kind in overwrites]
     changes: dict[str, GapKind] = {
@@ -93,6 +101,8 @@ def find_record_gaps(
 
 
 def has_record_gap(core: CoalitionCore, version: Version, kind: GapKind) -> bool:
+    if kind == "audit_mode":
+        return _was_in_audit_mode(core, version)
     gaps = find_record_gaps(core, version, only_blocking=kind not in ("unfinished_start", "restore"))
     return any(gap.kind == kind for gap in gaps)
 
@@ -127,7 +137,7 @@ def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) ->
 
 def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, has_lost_write: bool) -> None:
     body = version.body
-    core.coalitions.first.store.save(
+    core.coalitions.node_state.save(
         VersionFactsRow(
             version.header.realm,
             body.asset,
@@ -139,9 +149,14 @@ def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, h
     )
 
 
+def _needs_facts(core: CoalitionCore, version: Version) -> bool:
+    """Check whether a version may be a view or may have a lost write."""
+    return bool(version.body.content.bound_by) or _predates_restore(core, version)
+
+
 def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None:
     body = version.body
-    row = core.coalitions.first.store.find(VersionFactsRow, version.header.realm, body.asset, body.partition)
+    row = core.coalitions.node_state.find(VersionFactsRow, version.header.realm, body.asset, body.partition)
     return row if row is not None and row.generation == body.generation else None
 
 
@@ -204,7 +219,8 @@ def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites)
 
 def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
     """Return the sources that a view's project declares, or `None` if the version isn't known to be a view."""
-    facts = _find_facts(core, version) if version.body.content.bound_by else None
+    is_own = version.member == core.identity.member
+    facts = _find_facts(core, version) if is_own and version.body.content.bound_by else None
     remembered = (
         msgspec.json.decode(facts.view_sources, type=list[str]) if facts and facts.view_sources else None
     )

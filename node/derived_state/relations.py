@@ -37,7 +37,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 def find_version_relation(core: CoalitionCore, version: Version) -> Relation | None:
     """Return the relation that a partition's latest version was built into, or `None` if that is unknown."""
     body = version.body
-    row = core.coalitions.first.store.find(
+    row = core.coalitions.node_state.find(
         VersionRelationRow, version.header.realm, body.asset, body.partition
     )
     if row is None or row.generation != body.generation:
@@ -56,11 +56,9 @@ class RelationIndex:
     def _builds(self) -> defaultdict[str, dict[RelationRow, RelationBuild]]:
         """The latest build into each relation, by asset ID. A preview also sees the relations that it hasn't built."""
         builds = defaultdict[str, dict[RelationRow, RelationBuild]](dict)
-        store, realms = (
-            self._core.coalitions.first.store,
-            dict.fromkeys((get_default_environment(self._core), self._realm)),
-        )
-        for row in {row.key: row for realm in realms for row in store.find_all(RelationRow, realm)}.values():
+        state = self._core.coalitions.node_state
+        realms = dict.fromkeys((get_default_environment(self._core), self._realm))
+        for row in {row.key: row for realm in realms for row in state.find_all(RelationRow, realm)}.values():
             builds[row.asset][row] = msgspec.json.decode(row.build, type=RelationBuild)
         return builds
 

@@ -29,17 +29,14 @@ def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
 
 
 def find_returned_columns(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
-    """Return the columns that a step last returned for an asset, or `None` if none are stored.
-
-    The node stores these columns only once, in the database of the first coalition that it joined.
-    """
-    row = core.coalitions.first.store.find(ReturnedColumnsRow, core.identity.member, asset)
+    """Return the columns that a step last returned for an asset, or `None` if none are stored."""
+    row = core.coalitions.node_state.find(ReturnedColumnsRow, core.identity.member, asset)
     return decode_returned_columns(row) if row is not None else None
 
 
 def load_all_returned_columns(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
     """Map each fully qualified asset ID to the time its step last reported columns and the columns reported."""
-    rows = core.coalitions.first.store.find_all(ReturnedColumnsRow, core.identity.member)
+    rows = core.coalitions.node_state.find_all(ReturnedColumnsRow, core.identity.member)
     return {row.asset: (row.at, decode_returned_columns(row)) for row in rows}
 
 

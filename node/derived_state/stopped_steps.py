@@ -56,8 +56,8 @@ class StoppedStep(msgspec.Struct, frozen=True):
 
 
 def iter_stopped_steps(core: CoalitionCore, day: int) -> Iterator[StoppedStep]:
-    """Yield the entries that one coalition's store has for a day, which is counted from the Unix epoch."""
-    for row in core.store.find_all(StoppedStepRow, day % RETAINED_DAYS):
+    """Yield the entries of a day, which is counted from the Unix epoch."""
+    for row in core.coalitions.node_state.find_all(StoppedStepRow, day % RETAINED_DAYS):
         with suppress(msgspec.DecodeError):
             entry = msgspec.json.decode(row.entry, type=StoppedStep)
             if entry.at // DAY_S == day:
@@ -83,9 +83,7 @@ def iter_stops_without_message(core: CoalitionCore, since: int = 0) -> Iterator[
     last_day, runs_with_message = core.clock.now() // DAY_S, {report.run for _, report in core.refusals}
     days = range(last_day, max(since // DAY_S - 1, last_day - RETAINED_DAYS), -1)
     entries = (
-        entry
-        for day in days
-        for entry in sorted(iter_stopped_steps(core.coalitions.first, day), key=lambda entry: -entry.at)
+        entry for day in days for entry in sorted(iter_stopped_steps(core, day), key=lambda entry: -entry.at)
     )
     for entry in islice(entries, SEARCHED_ENTRIES_MAX):
         kind, run = entry.kind, entry.runs[0]

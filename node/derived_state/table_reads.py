@@ -16,12 +16,12 @@ def find_undeclared_assets(core: CoalitionCore, request: TableReadRequest) -> Ta
     Nothing needs to be declared in audit mode.
 
     Raises:
-        `RequestRefusedError`: if an unavailable coalition may govern the table.
+        `RequestRefusedError`: if an unavailable coalition may govern the table, or the locations can't be read.
     """
     audit_mode, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in request.outputs]
     if all(map(audit_mode.covers, outputs)):
         return TableReadResponse([])
-    assets = core.coalitions.first.store.find_assets_by_dataset(
+    assets = core.coalitions.node_state.find_assets_by_dataset(
         request.dataset.namespace, request.dataset.name
     )
     declared = {*outputs, *(resolve_asset_id(core, name) for name in request.inputs)}

@@ -108,20 +108,18 @@ def read_next_unsent(
 def find_dataset_location(
     core: CoalitionCore, realm: str, asset: str, partition: str
 ) -> DatasetLocation | None:
-    """Return where the newest version of a partition was written, if the step that wrote it reported a location."""
-    dataset = core.coalitions.first.store.find(DatasetRow, realm, asset, partition)
+    """Return where the newest version of a partition was written, or `None` if the node doesn't know."""
+    state = core.coalitions.node_state
+    dataset = state.find(DatasetRow, realm, asset, partition) if state.is_available else None
     return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 
 
 def save_dataset_locations(
     core: CoalitionCore, request: MaterializationRequest, response: MaterializationResponse
 ) -> None:
-    """Save where newly recorded versions were written, so that OpenLineage events can name their datasets.
-
-    If the node is in several coalitions, all locations are kept in the database of its first coalition.
-    """
-    first = core.coalitions.first
-    with first.store.open_batch():
+    """Save where newly recorded versions were written, so that OpenLineage events can name their datasets."""
+    state = core.coalitions.node_state
+    with state.open_batch():
         for output_request, output_response in zip(
             (request, *request.also), (response, *response.also), strict=False
         ):
@@ -132,7 +130,7 @@ def save_dataset_locations(
             if version is not None and location and len(location.namespace + location.name) <= NAME_CHARS_MAX:
                 dataset_key = (version.header.realm, version.body.asset, version.body.partition)
                 if find_dataset_location(core, *dataset_key) != location:
-                    first.store.save(DatasetRow(*dataset_key, location.namespace, location.name))
+                    state.save(DatasetRow(*dataset_key, location.namespace, location.name))
 
 
 def record_step_failure(core: CoalitionCore, request: FailureRequest) -> FailureResponse:

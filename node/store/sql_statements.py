@@ -196,4 +196,4 @@ def _build_replace_statement(table: str, *columns: str) -> str:
 def build_keyed_statement(verb: str, row_type: type[TableRow], key_length: int) -> str:
     """Build a SELECT or DELETE statement for the rows whose first `key_length` columns equal the parameters."""
     equal = " AND ".join(f"{name} = ?" for name in row_type.__struct_fields__[:key_length])
-    return f"{verb} FROM {row_type.table} WHERE {equal}"
+    return f"{verb} FROM {row_type.table} WHERE {equal or 'TRUE'}"

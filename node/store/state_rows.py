@@ -34,6 +34,13 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
         return cls(*(value if kind is None or isinstance(value, kind) else kind() for value, kind in pairs))
 
 
+class NodeRow(TableRow, frozen=True):
+    """The base class for a row that belongs to the whole node. Access it only through `node/core/node_state.py`."""
+
+    protects_data: ClassVar[bool] = True
+    """Whether overlooking a row could remove a protection. If so, reads fail while the main store is unavailable."""
+
+
 class VerifiedProgressRow(TableRow, frozen=True):
     """A watermark that lets the node skip reverifying its stored governance records at startup.
 
@@ -137,7 +144,7 @@ class StepFailureRow(TableRow, frozen=True):
     codes: bytes
 
 
-class DatasetRow(TableRow, frozen=True):
+class DatasetRow(NodeRow, frozen=True):
     """The location where the latest version of an asset partition was written, as an OpenLineage dataset name."""
 
     table = "datasets"
@@ -148,7 +155,7 @@ class DatasetRow(TableRow, frozen=True):
     name: str
 
 
-class VersionFactsRow(TableRow, frozen=True):
+class VersionFactsRow(NodeRow, frozen=True):
     """Local facts about a partition's latest version. See `node/derived_state/record_gaps.py`.
 
     Attributes:
@@ -166,7 +173,7 @@ class VersionFactsRow(TableRow, frozen=True):
     has_lost_write: int
 
 
-class RelationRow(TableRow, frozen=True):
+class RelationRow(NodeRow, frozen=True):
     """The latest version that dbt built into a relation, with its `RelationBuild` as JSON.
 
     `is_measured` is 0 if the step built several relations, and the version's content is that of another one. See
@@ -182,7 +189,7 @@ class RelationRow(TableRow, frozen=True):
     build: bytes
 
 
-class VersionRelationRow(TableRow, frozen=True):
+class VersionRelationRow(NodeRow, frozen=True):
     """The `Relation` of a partition's version `generation`, as JSON. It is ignored once there is a later version."""
 
     table = "version_relations"
@@ -193,7 +200,7 @@ class VersionRelationRow(TableRow, frozen=True):
     relation: bytes
 
 
-class FileCheckRow(TableRow, frozen=True):
+class FileCheckRow(NodeRow, frozen=True):
     """The marker of an uploaded file. See `node/derived_state/file_checks.py`.
 
     Attributes:
@@ -238,26 +245,28 @@ class InspectionRow(TableRow, frozen=True):
     details: bytes
 
 
-class ReturnedColumnsRow(TableRow, frozen=True):
+class ReturnedColumnsRow(NodeRow, frozen=True):
     """The columns that a step most recently returned for an export, as JSON.
 
     See `node/derived_state/returned_columns.py`.
     """
 
     table = "returned"
+    protects_data = False
     member: str
     asset: str
     at: int
     note: bytes
 
 
-class StoppedStepRow(TableRow, frozen=True):
+class StoppedStepRow(NodeRow, frozen=True):
     """One day's stops of one kind, as JSON. See `node/derived_state/stopped_steps.py`.
 
     `slot` is the day's number modulo the number of retained days, and `kind` is a digest.
     """
 
     table = "stopped_steps"
+    protects_data = False
     slot: int
     kind: bytes
     entry: bytes

@@ -24,9 +24,11 @@ from comity.attestation.state_machines.releases import (
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.copy_status import build_copy_request, list_copy_blockers
 from comity.node.client.export_schemas import REVIEW_COMMAND
+from comity.node.client.problems import format_clause
 from comity.node.client.share_schemas import Share, ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
+from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
 from comity.node.derived_state.exports import get_column_allowlist
@@ -144,6 +146,10 @@ def get_share_state(
 def _add_file_checks(
     core: CoalitionCore, files: SharedFileStore, state: ShareState, newest: VersionRecord | None
 ) -> ShareState:
+    if not core.coalitions.node_state.is_available:
+        error = build_state_unavailable_error()
+        state.missing.append(format_clause(error.message, error.hint))
+        return replace(state, can_check=files.can_check)
     unchecked = list_unchecked_partitions(
         core, state.asset, files.has_version_file, requires_full_check=files.requires_full_check
     )

@@ -238,10 +238,11 @@ def build_why_response(
         "now": core.clock.now(),
         "gaps": convert_gaps_to_entries(find_record_gaps(core, newest) if newest is not None else ()),
     }
-    if newest is not None and (relation := find_version_relation(core, newest)):
-        response["relation"] = relation.describe()
-    if newest is not None and files is not None and files.has_version_file(newest.body):
-        response["share_check"] = get_check_level(core, newest)
+    if newest is not None and core.coalitions.node_state.is_available:
+        if relation := find_version_relation(core, newest):
+            response["relation"] = relation.describe()
+        if files is not None and files.has_version_file(newest.body):
+            response["share_check"] = get_check_level(core, newest)
     return _add_stored_data(core, subject, response)
 
 

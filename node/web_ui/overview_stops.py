@@ -38,9 +38,7 @@ def summarize_stopped_steps(first: CoalitionCore, since: int) -> Generator[None,
     """List the stops without a refusal record, with one row for a step's repeated stops. Blocked steps come first."""
     latest, counts, totals = dict[StopKind, StoppedStep](), Counter[StopKind](), Counter[str]()
     for day in range(since // DAY_S, first.clock.now() // DAY_S + 1):
-        entries = [
-            entry for core in first.coalitions for entry in iter_stopped_steps(core, day) if entry.at >= since
-        ]
+        entries = [entry for entry in iter_stopped_steps(first, day) if entry.at >= since]
         for entry in entries:
             latest[entry.kind] = entry
             counts[entry.kind] += entry.count

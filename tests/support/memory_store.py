@@ -92,6 +92,11 @@ class MemoryStore:
     def copied_at(self) -> int:
         return self._copied
 
+    is_replacement = False
+
+    def mark_as_replacement(self) -> None:
+        self.is_replacement = True
+
     def mark_as_copy(self, at: int) -> None:
         self._copied = at
 

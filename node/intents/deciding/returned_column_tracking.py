@@ -92,7 +92,7 @@ def _save_returned_columns(core: CoalitionCore, returned_columns: ReturnedColumn
     row = ReturnedColumnsRow(
         core.identity.member, returned_columns.asset, core.clock.now(), msgspec.json.encode(returned_columns)
     )
-    core.coalitions.first.store.save(row)
+    core.coalitions.node_state.save(row)
 
 
 def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None:

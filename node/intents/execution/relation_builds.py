@@ -25,10 +25,13 @@ from comity.protocol.serialization.name_escaping import AssetName
 def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, build: RelationBuild) -> None:
     """Save where a new version was built, and that it is now the content of that relation."""
     version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
-    store, realm, body = core.coalitions.first.store, version.header.realm, version.body
-    is_default, lines = realm == get_default_environment(core.coalitions.first), b""
-    with store.open_batch():
-        store.save(
+    state = core.coalitions.node_state
+    realm = version.header.realm
+    body = version.body
+    is_default = realm == get_default_environment(_find_main_core(core) or core)
+    lines = b""
+    with state.open_batch():
+        state.save(
             VersionRelationRow(
                 realm, body.asset, body.partition, body.generation, msgspec.json.encode(build.relation)
             )
@@ -36,13 +39,16 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
         for relation in (*build.other_relations, build.relation):
             is_measured = relation is build.relation
             stored = replace(
-                build, relation=relation, other_relations=[], definition=build.definition * is_measured
+                build,
+                relation=relation,
+                other_relations=[],
+                definition=build.definition if is_measured else "",
             )
-            previous = store.find(RelationRow, realm, relation.key)
+            previous = state.find(RelationRow, realm, relation.key) if state.is_available else None
             row = RelationRow(
                 realm, relation.key, body.asset, version_id, int(is_measured), msgspec.json.encode(stored)
             )
-            store.save(row)
+            state.save(row)
             if is_default and _encode_protected_write(row) != _encode_protected_write(previous):
                 lines += _encode_write(row.asset, stored)
         if lines:
@@ -52,15 +58,43 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
 
 
 def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
-    """Recreate the file of protected relations from the store, without the lines that later builds have replaced."""
-    first = core.coalitions.first
-    rows = first.store.find_all(RelationRow, get_default_environment(first))
+    """Recreate the file of protected relations from the store, without the lines that later builds have replaced.
+
+    The file is left as it is while the first coalition, whose default environment it describes, is unavailable.
+    """
+    if (main_core := _find_main_core(core)) is None:
+        return
+    state = core.coalitions.node_state
+    realm = get_default_environment(main_core)
+    if state.was_lost:
+        _recover_relations(main_core, home, realm)
+    rows = state.find_all(RelationRow, realm)
     content, path = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows)), home.protected_relations
     with suppress(OSError):
         if content == path.read_bytes():
             return
     with invalidate_on_error(path):
         write_file(path, content)
+
+
+def _find_main_core(core: CoalitionCore) -> CoalitionCore | None:
+    state = core.coalitions.node_state
+    return next((other for other in core.coalitions if state.is_main_store(other.store)), None)
+
+
+def _recover_relations(core: CoalitionCore, home: NodeDirectory, realm: str) -> None:
+    """Save the relations that only the file still lists, because the store that had them was lost."""
+    try:
+        lines = home.protected_relations.read_bytes().removeprefix(RELATIONS_HEADER)
+        writes = msgspec.json.Decoder(RelationWrite).decode_lines(lines)
+    except (OSError, msgspec.DecodeError, UnicodeError):
+        return
+    state = core.coalitions.node_state
+    known = {row.key for row in state.find_all(RelationRow)}
+    for write in writes:
+        if (key := write.build.relation.key) not in known:
+            asset = AssetName(core.identity.member, write.asset).id
+            state.save(RelationRow(realm, key, asset, b"", 0, msgspec.json.encode(write.build)))
 
 
 def _encode_protected_write(row: RelationRow | None) -> bytes:

@@ -60,7 +60,9 @@ def note_stopped_step(
     intent: VerifiedRecord[Intent] | None = None,
 ) -> None:
     """Add a stop to today's entries, unless its run has already reported it."""
-    core, run, now = core.coalitions.first, run[:NAME_BYTES_MAX], core.clock.now()
+    state = core.coalitions.node_state
+    run = run[:NAME_BYTES_MAX]
+    now = core.clock.now()
     names = sorted(set(assets))
     kind = StopKind(
         stage,
@@ -87,10 +89,10 @@ def note_stopped_step(
         step[:NAME_BYTES_MAX],
         intent.id.hex() if intent is not None else "",
     )
-    with core.store.open_batch():
+    with state.open_batch():
         if not entries:
-            core.store.delete(StoppedStepRow, slot)
-        core.store.save(StoppedStepRow(slot, sha256(msgspec.json.encode(kind)), msgspec.json.encode(entry)))
+            state.delete(StoppedStepRow, slot)
+        state.save(StoppedStepRow(slot, sha256(msgspec.json.encode(kind)), msgspec.json.encode(entry)))
 
 
 def _is_same_stop(listed: StopKind, new: StopKind) -> bool:

@@ -59,7 +59,7 @@ def is_upload_complete(core: CoalitionCore, files: SharedFileStore, upload: Uplo
     """Check whether this attempt has already uploaded the file, as it has if a request is being retried."""
 
     def is_complete(path: Path) -> bool:
-        marker = core.coalitions.first.store.find(FileCheckRow, upload.asset, upload.partition, path.name)
+        marker = core.coalitions.node_state.find(FileCheckRow, upload.asset, upload.partition, path.name)
         return marker is not None and marker.start == upload.start and path.exists()
 
     return any(is_complete(files.get_final_path(upload, digest, is_sealed=each)) for each in (False, True))
@@ -71,7 +71,7 @@ def remember_rejection(core: CoalitionCore, upload: Upload) -> None:
         *require_own_start_record(core, upload.start), upload.partition
     ):
         name = format_rejection_name(upload.generation, start.id)
-        core.coalitions.first.store.save(
+        core.coalitions.node_state.save(
             FileCheckRow(upload.asset, upload.partition, name, start.id, 0, "none", b"")
         )
 
@@ -89,7 +89,9 @@ def accept_upload(
     Raises:
         `RequestRefusedError`: `slot_taken` if the version was recorded during the check, or an error from the disk.
     """
-    upload, store = received.upload, core.coalitions.first.store
+    upload = received.upload
+    state = core.coalitions.node_state
+    state.require_available()
     if authorize_upload(*require_own_start_record(core, upload.start), upload.partition) is None:
         return False
     was_closed = permitted.export is not None and permitted.export.kind != "open"
@@ -99,12 +101,12 @@ def accept_upload(
     # After a crash, a marker must never describe another attempt's file, and a new file must never lack its marker.
     files.delete_earlier_attempt(received)
     description = msgspec.json.encode(checked) if checked else b""
-    with store.open_batch(durable=True):
-        for marker in store.find_all(FileCheckRow, upload.asset, upload.partition):
+    with state.open_batch(durable=True):
+        for marker in state.find_all(FileCheckRow, upload.asset, upload.partition):
             is_earlier = parse_generation(marker.name) < upload.generation
             if is_earlier and not received.final_path.with_name(marker.name).exists():
-                store.delete(FileCheckRow, marker.asset, marker.partition, marker.name)
-        store.save(
+                state.delete(FileCheckRow, marker.asset, marker.partition, marker.name)
+        state.save(
             FileCheckRow(
                 upload.asset,
                 upload.partition,
