@@ -29,6 +29,7 @@ from comity.attestation.policy.satisfiability import (
     iter_scope_entities,
     parse_like_pattern,
 )
+from comity.attestation.policy.term_parameters import iter_unknown_parameters
 from comity.attestation.policy.text_positions import (
     Expression,
     ExpressionTokens,
@@ -302,7 +303,15 @@ class _RuleLinter:
     def _check_annotations(self) -> None:
         statement, effects = self._parsed_rule.statement, self._parsed_rule.rule.effects
         values = {entry.name.text: entry.value or entry.name for entry in statement.annotations}
+        unknown_parameters = list(iter_unknown_parameters(self._parsed_rule.rule))
+        for unknown in unknown_parameters:
+            if isinstance(unknown.term, Need):
+                self._warn(values["needs"], "need_without_effect", unknown.message, unknown.hint)
+            else:
+                self._warn(values["obliges"], "obligation_unknown", unknown.message, unknown.hint)
         for obligation in effects.obliges:
+            if any(unknown.term == obligation for unknown in unknown_parameters):
+                continue
             supported = (*COUNT_OBLIGATIONS, *VALUE_OBLIGATIONS)
             if obligation.code not in supported:
                 message = f"this version of Comity does not support the obligation `{obligation.code}`"
@@ -346,11 +355,6 @@ class _RuleLinter:
         for name, value in need.parameters.items():
             if name in kinds:
                 self._check_name(_NameReference(str(value), needs, "class", (kinds[name],)))
-            else:
-                message = f"`{CODE_REVIEW}` has no parameter `{name}`"
-                self._warn(
-                    needs, "need_without_effect", message, suggest_name(name, kinds) or "class | member"
-                )
         if not REVIEW_ATTRIBUTES & self._parsed_rule.rule.facts:
             message = "this rule defers forever: it never checks for code reviews, so a review has no effect"
             hint = "unless { context.code_reviewer_members.contains(principal.member) }"

@@ -28,6 +28,7 @@ from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.coalition.rule_parameters import require_known_policy_parameters
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -102,6 +103,9 @@ def draft_genesis(
         founded_from=founded_from,
     )
     require_supported_policies(policies, body.engines, is_shared=len(body.members) > 1)
+    # A successor takes over rules that are already published.
+    if founded_from is None:
+        require_known_policy_parameters(policies, {})
     draft = sign_epoch(identity, body, now, number=0)
     coalition_identity = replace(identity, coalition=draft.id)
     records = sign_policy_records(coalition_identity, taxonomy, policies, now, number=0)

@@ -27,8 +27,10 @@ from comity.node.coalition.epoch_signing import (
     sign_epoch,
     sign_policy_records,
 )
+from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.coalition.rule_parameters import require_known_policy_parameters
 from comity.node.node_dir.keystore import (
     PassphraseCallback,
     is_encrypted,
@@ -129,6 +131,7 @@ def draft_next_epoch(
         epoch_fields["taxonomy"] = compute_body_digest(taxonomy)
     if changes.get("policies") is not None:
         epoch_fields["policies"] = compute_policy_digests(policies)
+        require_known_policy_parameters(policies, get_epoch_policies(file, newest))
     require_supported_policies(policies, epoch_fields["engines"], is_shared=len(next_members) > 1)
     epoch_fields["suites"] = _compute_next_suites(before, epoch_fields["members"])
     draft = sign_epoch(identity, msgspec.structs.replace(before, **epoch_fields), now, number=number)

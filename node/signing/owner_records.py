@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -18,6 +18,7 @@ from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.policy_editions import require_supported_rules
+from comity.node.coalition.rule_parameters import require_known_parameters
 from comity.node.signing.context import CLOCK_SKEW_S, SigningContext, now
 from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.execution import Transition
@@ -69,11 +70,17 @@ def sign_transition(
     return identity.create_record("transition", body, at)
 
 
-def sign_owner_policy(identity: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
+def sign_owner_policy(
+    identity: SigningIdentity, consents: Sequence[str], rules: Path | None, published: Iterable[str] = ()
+) -> SignedRecord:
     """Sign an owner's consents and rules, with a higher sequence number than any earlier record.
 
+    Args:
+        published: the owner's current rules. They are read only if one of the new rules has an unknown parameter.
+
     Raises:
-        ConfigError: if a consent is malformed or repeats a data class, or the rules don't compile.
+        ConfigError: if a consent is malformed or repeats a data class, the rules don't compile, or a new or edited
+            rule has an unknown parameter.
     """
     entries = sorted((_parse_consent(text) for text in consents), key=lambda entry: entry.data_class)
     classes = [entry.data_class for entry in entries]
@@ -95,6 +102,7 @@ def sign_owner_policy(identity: SigningIdentity, consents: Sequence[str], rules:
             raise ConfigError(
                 f"The rules in {rules} don't compile (run `comity policy lint {rules}` for details): {exc}"
             ) from exc
+        require_known_parameters(str(rules), text, published)
     body = OwnerPolicy(salt=NO_SALT, consents=tuple(entries), rules=text)
     return identity.create_record(
         "owner_policy", body, now(), name=OWNER_POLICY_NAME, number=generate_sequence_number()

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 ENGINE_DIGITS: Final = 16
 RULE_WARNINGS_MAX: Final = 3
 """The maximum number of rule warnings that are shown to a member before it signs a draft."""
+_ALWAYS_SHOWN_CODES: Final = ("need_without_effect", "obligation_unknown")
+"""The warnings that a rule's needs or obligations don't do what they say. They don't count toward a limit."""
 _NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
 _CHANGE_MARKERS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
 _STATE_LABELS: Final[Mapping[str, str]] = {"founded": "established", "gathering": "no draft yet"}
@@ -110,15 +112,17 @@ def _format_pending_signers(status: Any) -> str:
 def print_coalition_warnings(out: Console, warnings: Sequence[Any], limit: int | None = None) -> None:
     """Print warnings about coalition settings and rules that are valid but possibly unintended.
 
-    If `limit` is given, print at most that many warnings.
+    If `limit` is given, print at most that many warnings, in addition to those about needs and obligations.
     """
-    for warning in warnings[:limit]:
+    important = [warning for warning in warnings if warning["code"] in _ALWAYS_SHOWN_CODES]
+    others = [warning for warning in warnings if warning["code"] not in _ALWAYS_SHOWN_CODES]
+    for warning in (*important, *others[:limit]):
         location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
         out.print(f"{warning['file']}{location}: warning: {warning['message']} [{warning['code']}]{hint}")
-    if limit is not None and len(warnings) > limit:
+    if limit is not None and len(others) > limit:
         out.print(
-            f"{format_count(len(warnings) - limit, 'more warning')} not shown. To see all warnings, run:",
+            f"{format_count(len(others) - limit, 'more warning')} not shown. To see all warnings, run:",
             "  comity coalition show FILE --json",
         )
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import EpochProposal
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.context import SigningContext
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = create_command_group()
 
@@ -97,6 +98,8 @@ def propose(
             [f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False
         )
     previous_deadline = _get_proposal_deadline(signing, content.draft.id)
+    if is_own and not previous_deadline:
+        _require_known_parameters(content, content.draft)
     # The node rejects a deadline beyond the maximum signing period. Leave a margin in case its clock is behind.
     duration_s = min((days or DEFAULT_PROPOSAL_DAYS) * DAY_S, SIGNING_S_MAX - 60)
     until = now() + duration_s if is_own and (days or not previous_deadline) else 0
@@ -116,6 +119,17 @@ def propose(
                 )
 
     print_output(value, at.as_json, print_result)
+
+
+def _require_known_parameters(content: CoalitionFile, draft: SignedRecord) -> None:
+    """Check a draft's rules again, because an earlier release of Comity may have written the draft."""
+    from comity.node.coalition.epoch_view import get_epoch_policies
+    from comity.node.coalition.governance_files import NamedPolicy
+    from comity.node.coalition.rule_parameters import require_known_policy_parameters
+
+    if content.epochs:
+        policies = [NamedPolicy(name, body) for name, body in get_epoch_policies(content, draft).items()]
+        require_known_policy_parameters(policies, get_epoch_policies(content, content.epochs[-1]))
 
 
 def _explain_missing_draft(signing: SigningContext, content: CoalitionFile, file: Path) -> str:

@@ -27,6 +27,7 @@ from comity.node.coalition.initial_policy import (
     write_missing_policy_files,
 )
 from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.coalition.rule_parameters import require_known_policy_parameters
 from comity.node.coalition.shared_policy_file import is_safe_folder_name
 from comity.node.coalition.table_terms import describe_table_terms, lint_pooled_tables
 from comity.node.messages.escaping import quote_for_shell
@@ -107,6 +108,7 @@ class NewCoalitionSpec:
             )
         drafts.compute_policy_digests(sources)
         require_supported_policies(sources, [compute_engine_id()])
+        require_known_policy_parameters(sources, {})
         warnings = lint_policies(sources, classes, None) if policies else []
         print_warnings(
             [f"{warning['file']}:{warning['line']}: {warning['message']}" for warning in warnings],

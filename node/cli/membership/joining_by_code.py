@@ -58,6 +58,7 @@ from comity.node.coalition.invitation_messages import (
 from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import list_memberships, require_unique_coalition_name
 from comity.node.coalition.name_warnings import check_epoch_policies, lint_epoch_rules
+from comity.node.coalition.rule_parameters import describe_unknown_parameters
 from comity.node.node_dir.peer_proxy import build_peer_connector
 from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ComityError, ConfigError
@@ -188,6 +189,9 @@ def _review_and_sign_draft(
     steps.list_issuable_classes(own_card.member, get_epoch_taxonomy(file, draft), automation)
     if not at.as_json:
         _print_offered_draft(Console(), inviter, file, draft)
+    else:
+        for policy in get_epoch_policies(file, draft).values():
+            print_warnings(describe_unknown_parameters(policy.rules), strict=False)
     print_warnings(describe_newly_shared_assets(signing, file), strict=False)
     question = "do you want to sign this member list and these rules"
     try:

@@ -5,13 +5,19 @@ Consent is either live (a vote on each use) or standing (granted in advance). Th
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.rules.record import deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, declare_option
 from comity.node.cli.terminal.output import print_warnings
+from comity.protocol.errors import ConfigError, StoreError
+
+if TYPE_CHECKING:
+    from comity.node.signing.context import SigningContext
 
 app = create_command_group(
     "owner-policy", "Set how your organization consents to the use of data that it owns."
@@ -53,7 +59,7 @@ def publish_owner_policy(
 
     signing = at.load_signing_context()
     identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
-    signed = sign_owner_policy(identity, consent, rules)
+    signed = sign_owner_policy(identity, consent, rules, _iter_published_rules(signing, identity.member))
     classes = [text.partition("=")[0] for text in consent]
     known = load_known_names(signing)
     warnings = known.list_data_class_warnings(classes) if known else []
@@ -62,3 +68,23 @@ def publish_owner_policy(
     default_note = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
     message = f"Owner policy for {identity.member}: {', '.join(consent)}{default_note}."
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
+
+
+def _iter_published_rules(signing: SigningContext, member: str) -> Iterator[str]:
+    """Yield the rules of the organization's current owner policy, if it has one and the node's records are available."""
+    from comity.node.client import NodeError
+    from comity.node.offline_signing import open_stopped_node
+    from comity.protocol.bodies.governance import OwnerPolicy
+
+    with suppress(NodeError, ConfigError):
+        client = signing.create_reader_client()
+        for entry in client.list_owner_policies():
+            if entry["member"] == member:
+                body: dict[str, str] = client.get_record(entry["owner_policy"])["body"] or {}
+                yield body.get("rules", "")
+        return
+    with suppress(ConfigError, StoreError), open_stopped_node(signing.home) as cores:
+        for core in cores.values():
+            own = [record for record in core.record_set.list_by_type(OwnerPolicy) if record.member == member]
+            if own and core.coalition == signing.read_coalition_id():
+                yield max(own, key=lambda record: record.header.number).body.rules

@@ -13,6 +13,7 @@ from comity.attestation.policy.annotations import ANNOTATIONS, MODES
 from comity.attestation.policy.count_lint import COUNT_OBLIGATIONS
 from comity.attestation.policy.lint import CONTEXT_FACT_BY_NEED
 from comity.attestation.policy.rules import read_cedar_schema
+from comity.attestation.policy.term_parameters import NEED_PARAMETERS
 from comity.node.coalition.policy_file_keys import (
     AssetEntry,
     ClassEntry,
@@ -131,8 +132,7 @@ def _describe_annotation(name: str) -> tuple[str, str]:
 
 
 def _build_requirement_row(code: str) -> tuple[str, ...]:
-    explanation = find_catalog_entry(code, "need")
-    parameters = ", ".join(f"{name}=..." for name in (explanation.example if explanation is not None else ()))
+    parameters = ", ".join(f"{name}=..." for name in NEED_PARAMETERS[code])
     return (
         f"`{code}({parameters})`" if parameters else f"`{code}`",
         f"`context.{CONTEXT_FACT_BY_NEED[code]}`",
