@@ -447,12 +447,12 @@ def _fits_type_hint(array: Any, type_hint: str) -> bool:
     The cast may no longer work, because a step or a permit may have replaced the values since the type was saved.
     """
     arrow_type = array.type
-    if type_hint in HUGE_INTEGER_TYPES:
+    if type_hint in HUGE_INTEGER_TYPES and not _is_string_type(arrow_type):
         is_whole = pa.types.is_integer(arrow_type) or (
             pa.types.is_decimal(arrow_type) and not arrow_type.scale
         )
         return bool(is_whole and (type_hint == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
-    if type_hint not in TEXT_SAFE_TYPES or not _is_string_type(arrow_type):
+    if type_hint not in TEXT_SAFE_TYPES | HUGE_INTEGER_TYPES or not _is_string_type(arrow_type):
         return False
     same = _evaluate_sql_expression(f"TRY_CAST(x AS {type_hint})::VARCHAR IS NOT DISTINCT FROM x", array)
     return bool(pc.all(same, min_count=0).as_py())

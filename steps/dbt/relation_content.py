@@ -45,7 +45,7 @@ def measure_relation(
         from comity.steps.storage.content_digest import compute_content_digest
 
         with suppress(UnhashableError):
-            return compute_content_digest(engine.load_rows(name))
+            return compute_content_digest(engine.load_rows_for_hashing(name))
     return measure_rows(engine, name, is_applied=True, should_hash=should_hash)
 
 

@@ -80,7 +80,7 @@ class InputColumn:
             _concat_hashes(
                 [
                     hash_strings(normalize_to_strings(leaf))
-                    for leaf in iter_leaf_arrays(self.unhashed.popleft().read())
+                    for leaf in iter_leaf_arrays(self.unhashed.popleft().read(), parse_json=True)
                 ]
             )
         )
@@ -170,7 +170,7 @@ class InputColumn:
         return any(
             may_contain_any(leaf, texts)
             for column in self.unhashed
-            for leaf in iter_leaf_arrays(column.read())
+            for leaf in iter_leaf_arrays(column.read(), parse_json=True)
         )
 
 
@@ -576,7 +576,7 @@ def find_copied_columns(
         sources = get_sources(column.name)
         if not sources:
             continue
-        for index, leaf in enumerate(iter_leaf_arrays(column.read())):
+        for index, leaf in enumerate(iter_leaf_arrays(column.read(), parse_json=True)):
             compared.setdefault((column.name, index), OutputColumn(column.name, sources)).add_batch(leaf)
     if is_empty:
         return [CopyMatch(name, source, "all") for name, _ in compared for source in get_known_sources(name)]

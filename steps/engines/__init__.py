@@ -8,7 +8,9 @@
 - `steps/engines/query_parsing.py`, `steps/engines/lost_classes.py`: check that SQL is read-only, and trace classes
   through it.
 - `steps/engines/contents.py`: hashes a table and checks it against a permit.
-- `steps/engines/reading.py`: loads a table's verified rows into memory.
+- `steps/engines/reading.py`: loads a table's verified rows into memory, with `Engine.open_row_reader`.
+  `steps/engines/postgresql_rows.py` and `steps/engines/driver_rows.py` implement that reader, and
+  `steps/engines/python_types.py` adapts its result for `step.read`.
 - `steps/engines/contact_search.py`, `steps/engines/column_shapes.py`: scan rows for PII, and profile columns for a
   policy review.
 - `steps/engines/publishing.py`: writes a query's result to its table.

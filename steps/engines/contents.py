@@ -220,7 +220,7 @@ def measure_partition_as(
         # The version is a data frame that an IO manager stored, or a small model that dbt built.
         from comity.steps.storage.content_digest import compute_content_digest
 
-        return compute_content_digest(engine.load_rows(rows))
+        return compute_content_digest(engine.load_rows_for_hashing(rows))
     is_checked = is_written_externally(media_type)
     children = find_child_tables(engine, name) if is_checked and not partition_filter else {}
     return measure_rows(engine, rows, is_applied=not is_checked, children=children)

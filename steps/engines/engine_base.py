@@ -24,6 +24,8 @@ TypeFamily: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "n
 """A family of SQL types. `fraction` values may be NaN, `time` includes dates, and `nested` types contain named fields
 at some level.
 """
+ClientTypes: TypeAlias = Literal["driver", "arrow", "spark"]
+"""The kind of client whose types Python code expects from an engine: a DB-API driver, an Arrow client, or PySpark."""
 ColumnFunction: TypeAlias = Callable[[Any], Any]
 """A function that maps an Arrow array to an Arrow array, with one result for each value. It may contain a secret key.
 """
@@ -33,6 +35,11 @@ ERROR_CHARS: Final = 500
 """The maximum number of characters of an engine's own error text to include in a message."""
 BATCH_ROWS: Final = 50_000
 """The number of rows or distinct values to load into Python at a time."""
+DECIMAL_DIGITS_MAX: Final = 38
+"""The precision of the largest decimal type that Arrow, DuckDB, and Polars share. Longer numbers are read as text."""
+INFINITE_DAYS: Final = 2**31 - 1
+INFINITE_MICROSECONDS: Final = 2**63 - 1
+"""The numbers that stand for an infinite date and an infinite timestamp in Arrow, as they do in DuckDB."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
 """The prefixes of the reasons that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must
@@ -105,6 +112,9 @@ class Engine(ABC):
     """Whether a transaction sees a consistent snapshot of the tables, regardless of concurrent writes."""
     requires_staging: ClassVar[bool] = True
     """The value that `needs_staging` returns, for engines where it doesn't depend on the table or the query."""
+    sample_order: ClassVar[str] = "random()"
+    """A SQL expression that shuffles the rows of `comity_rows`, in order to draw a sample."""
+    client_types: ClassVar[ClientTypes] = "driver"
     widest_types: ClassVar[Mapping[str, str]] = {
         "text": "text",
         "whole": "bigint",
@@ -319,8 +329,23 @@ class Engine(ABC):
         """
         raise NotImplementedError
 
-    def load_rows(self, rows: str) -> Any:
-        """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager returns."""
+    def open_row_reader(self, rows: str) -> Any:
+        """Return an Arrow batch reader over all rows, with types that represent every value exactly.
+
+        Values that no Arrow type represents are returned as text, and JSON is marked as such. Read the batches within
+        the current transaction. This default infers the types from the driver's values, so it loads all rows at once.
+        """
+        from comity.steps.engines.driver_rows import convert_driver_rows
+
+        records = self.run(f"select * from {rows} comity_rows")
+        return convert_driver_rows(list(self.get_column_types(rows)), records).to_reader()
+
+    def load_rows_for_hashing(self, rows: str) -> Any:
+        """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager returns.
+
+        Existing content hashes depend on this result, so it must not change. It rounds some values, so use
+        `open_row_reader` for any other purpose.
+        """
         from comity.steps.tables.arrow import pd
 
         records = self.run(f"select * from {rows} comity_rows")

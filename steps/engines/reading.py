@@ -1,4 +1,4 @@
-"""Loads a table from its engine into memory: either all rows with their digest, or a sample to compare with inputs."""
+"""Loads a table from its engine as exact Arrow data: all rows with their digest, or a sample to compare with inputs."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def load_and_measure_partition(
 ) -> tuple[MeasuredVersion, object]:
     """Load one partition of a table and compute its digest, both in the same transaction.
 
-    Return the digest information and the rows. `media_type` comes from the partition's materialization record, and
-    determines the hashing method.
+    Return the digest information and an Arrow table. `media_type` comes from the partition's materialization record,
+    and determines the hashing method.
     """
     engine = target.engine
     with engine.open_read_transaction(f"Cannot read {target}"):
         if engine.find_table(target.name) is None:
             raise FileMissingError(f"Cannot find {target}.")
         content = measure_partition_as(target, partition_filter, media_type) if media_type else UNBOUND
-        return content, engine.load_rows(target.build_partition_subquery(partition_filter))
+        return content, engine.open_row_reader(target.build_partition_subquery(partition_filter)).read_all()
 
 
 def load_comparison_sample(target: ConnectedTable) -> object:
@@ -45,7 +45,9 @@ def load_comparison_sample(target: ConnectedTable) -> object:
         if engine.find_table(target.name) is None:
             return None
         if engine.count_rows(target.sql) <= ENGINE_ROWS:
-            return engine.load_rows(target.sql)
+            return engine.open_row_reader(target.sql).read_all()
         # Engines that have no adapter each use their own syntax for random sampling.
-        sample = f"(select * from {target.sql} order by random() limit {ENGINE_ROWS})"
-        return engine.load_rows(sample) if engine.can_restrict else None
+        sample = (
+            f"(select * from {target.sql} comity_rows order by {engine.sample_order} limit {ENGINE_ROWS})"
+        )
+        return engine.open_row_reader(sample).read_all() if engine.can_restrict else None

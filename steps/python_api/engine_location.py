@@ -18,8 +18,10 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
 from comity.steps.engines.contents import measure_for_verification
+from comity.steps.engines.engine_base import ClientTypes
 from comity.steps.engines.exports import defer_column_reports
 from comity.steps.engines.publishing import PublishResult, publish_query, require_publishable
+from comity.steps.engines.python_types import convert_engine_tables
 from comity.steps.engines.query_parsing import find_referenced_tables
 from comity.steps.engines.reading import load_and_measure_partition, load_comparison_sample
 from comity.steps.engines.step_written_tables import (
@@ -41,6 +43,7 @@ from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import convert_to_arrow
+from comity.steps.tables.data_frames import RequestedTableType
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
 
 
@@ -59,6 +62,7 @@ class EngineTableLocation(AssetLocation):
         self._table = table
         self._query: Any = None
         self._before = TableStateBeforeStep()
+        self._client_types: ClientTypes = "arrow"
         column = table.partition_column
         self._partition_filter: PartitionFilter = (
             {column: asset.partition} if column and asset.partition else {}
@@ -81,6 +85,7 @@ class EngineTableLocation(AssetLocation):
                 raise build_unwritable_error("partitions_not_mapped", text)
             with open_table(self._table, self.asset.name) as target:
                 if loads:
+                    self._client_types = target.engine.client_types
                     return load_and_measure_partition(target, self._partition_filter, media_type)
                 return measure_for_verification(target, self._partition_filter, media_type), UNREAD
 
@@ -94,6 +99,9 @@ class EngineTableLocation(AssetLocation):
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         return convert_to_arrow(version.content)
+
+    def convert_tables(self, tables: Sequence[Any], requested: RequestedTableType) -> object:
+        return convert_engine_tables(tables, requested, self._client_types)
 
     def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         from comity.steps.engines.adapters.spark import SparkEngine

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from comity.steps.storage.interfaces import StoredVersion, WrittenFile
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
 from comity.steps.storage.store import Store
 from comity.steps.tables.arrow import is_table_source, pd
+from comity.steps.tables.data_frames import RequestedTableType
 from comity.steps.tables.formats import build_unwritable_error, is_spark_class
 
 
@@ -58,6 +59,12 @@ class AssetLocation(ABC):
     @abstractmethod
     def parse_version(self, version: StoredVersion[Any]) -> object:
         """Parse a stored version of the asset into an Arrow or pandas table."""
+
+    def convert_tables(self, tables: Sequence[Any], requested: RequestedTableType) -> object:
+        """Combine the parsed tables of one or more of the asset's partitions into a table of the requested type."""
+        return (
+            requested.convert_table(tables[0]) if len(tables) == 1 else requested.combine_partitions(tables)
+        )
 
     def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         """Return the asset as a Spark DataFrame. `read_version` is a function that reads and verifies the asset.

@@ -287,11 +287,7 @@ class Step:
             names = self._columns_read.setdefault(asset, set())
             for part in tables:
                 names.update(getattr(part, "column_names", None) or part.columns)
-            table = (
-                requested_type.convert_table(tables[0])
-                if len(tables) == 1
-                else requested_type.combine_partitions(tables)
-            )
+            table = locations[0].convert_tables(tables, requested_type)
             self._lifecycle.track_loaded_input(
                 locations[0].name, table, (partition, tuple(() if columns is None else columns))
             )

@@ -6,6 +6,7 @@ Importing this module imports pandas and pyarrow.
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +28,8 @@ from comity.steps.tables.batches import get_batch_source, read_first_batches
 from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, convert_to_kind, get_table_kind_for_class
 from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame, is_spark_class, is_table
+from comity.steps.tables.json_values import collect_json_values
+from comity.steps.tables.pandas_types import ARROW_ERRORS
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.table_inspection import (
     InspectedTable,
@@ -116,6 +119,12 @@ def _convert_series_to_arrow(cells: Any) -> Any:
         # Convert UUIDs directly, because Arrow takes several times as long.
         with contextlib.suppress(AttributeError):
             return pa.array([cell.bytes for cell in cells.dropna().tolist()], pa.binary(_UUID_BYTES))
+    if cells.dtype == object and any(isinstance(cell, dict) for cell in cells):
+        with contextlib.suppress(*ARROW_ERRORS):
+            return pa.array(cells, from_pandas=True)
+        # The documents of a JSON column need not share their types.
+        with contextlib.suppress(TypeError, ValueError):
+            return pa.array(list(map(json.dumps, cells.dropna())), pa.json_())
     try:
         return convert_series_to_arrow(cells)
     except (TypeError, ValueError):
@@ -211,26 +220,33 @@ def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
         yield from iter_in_memory_columns(value)
 
 
-def iter_leaf_arrays(cells: Any) -> Iterator[Any]:
-    """Yield the arrays of scalar values in a column: the column itself, or its nested items and fields."""
+def iter_leaf_arrays(cells: Any, *, parse_json: bool = False) -> Iterator[Any]:
+    """Yield the arrays of scalar values in a column: the column itself, or its nested items and fields.
+
+    With `parse_json`, the values inside JSON documents are yielded after the documents' text.
+    """
     cells = replace_view_types(pa.table({"": cells})).column(0)
     kind = cells.type
+    descend = partial(iter_leaf_arrays, parse_json=parse_json)
     if pa.types.is_dictionary(kind):
         # Decode instead of casting, because Arrow can't cast a dictionary of nested values, such as `pandas.cut`
         # intervals.
-        yield from iter_leaf_arrays(
+        yield from descend(
             pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], kind.value_type)
         )
     elif isinstance(kind, pa.BaseExtensionType):
-        yield from iter_leaf_arrays(
-            pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type)
-        )
+        stored = pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type)
+        yield from descend(stored)
+        if parse_json and kind.extension_name == "arrow.json":
+            for values in collect_json_values(stored.drop_null().to_pylist()):
+                yield from descend(values)
     elif pa.types.is_map(kind):
-        yield from iter_leaf_arrays(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
+        yield from descend(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
     elif pa.types.is_struct(kind):
-        yield from (leaf for field in cells.flatten() for leaf in iter_leaf_arrays(field))
+        for field in cells.flatten():
+            yield from descend(field)
     elif hasattr(kind, "value_field"):
-        yield from iter_leaf_arrays(pc.list_flatten(cells))
+        yield from descend(pc.list_flatten(cells))
     else:
         yield cells
 

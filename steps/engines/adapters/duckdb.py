@@ -15,6 +15,7 @@ from typing import Any, Final
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
+    DECIMAL_DIGITS_MAX,
     IS_VIEW,
     PSEUDONYM_PATTERN,
     ColumnFunction,
@@ -40,6 +41,10 @@ _TIME_FORMAT_SETTINGS: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """Matches an enum inside a type name, or a quoted field name."""
 _TYPES_WITH_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
+_TYPES_WITHOUT_ARROW_TYPE: Final = "TIME WITH TIME ZONE|BIT|BIGNUM|VARINT"
+"""The types that lose their offset in Arrow, or arrive as DuckDB's internal bytes."""
+_HUGE_INTEGERS: Final = "U?HUGEINT"
+"""The types that become decimals in Arrow, although their largest values have one digit too many."""
 _TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
     "text": r"VARCHAR|ENUM\(.*\)",
@@ -57,6 +62,7 @@ class DuckDBEngine(Engine):
     drivers = ("duckdb", "_duckdb")
     parser = "duckdb"
     requires_staging = False
+    client_types = "arrow"
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
@@ -265,7 +271,34 @@ class DuckDBEngine(Engine):
                 with suppress(Exception):
                     self.run(f"set session {name} = {self.quote_literal(value)}")
 
-    def load_rows(self, rows: str) -> object:
+    def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.tables.arrow import pa
+        from comity.steps.tables.duckdb_types import open_relation_reader, with_relation_type_markers
+
+        relation = self.connection.sql(f"select * from {rows} comity_rows")
+        casts: list[str] = []
+        for name, kind in self.get_column_types(rows).items():
+            if (exact_type := self._find_exact_type(rows, name, kind)) != kind:
+                column = self.quote_identifier(name)
+                casts.append(f"cast({column} as {exact_type}) as {column}")
+        exact = relation.select(f"* replace ({', '.join(casts)})") if casts else relation
+        reader = open_relation_reader(exact, BATCH_ROWS)
+        marked = with_relation_type_markers(pa.Table.from_batches([], reader.schema), relation)
+        return pa.RecordBatchReader.from_batches(marked.schema, reader)
+
+    def _find_exact_type(self, rows: str, name: str, kind: str) -> str:
+        """Return a column's type, with `VARCHAR` in place of each part whose values would change in Arrow."""
+        exact_type = _replace_types(kind, _TYPES_WITHOUT_ARROW_TYPE, "VARCHAR")
+        as_decimals = _replace_types(kind, _HUGE_INTEGERS, f"DECIMAL({DECIMAL_DIGITS_MAX}, 0)")
+        if as_decimals == kind:
+            return exact_type
+        column = self.quote_identifier(name)
+        is_changed = f"cast(try_cast({column} as {as_decimals}) as {kind}) is distinct from {column}"
+        if self.has_rows(f"(select 1 from {rows} comity_rows where {is_changed})"):
+            return _replace_types(exact_type, _HUGE_INTEGERS, "VARCHAR")
+        return exact_type
+
+    def load_rows_for_hashing(self, rows: str) -> object:
         from comity.steps.tables.arrow import pa
 
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
@@ -371,6 +404,12 @@ class DuckDBEngine(Engine):
     def _build_catalog_filter(self, name: TableName) -> str:
         parts = zip(("database_name", "schema_name", "table_name"), name, strict=False)
         return " and ".join(f"{column} = {self.quote_literal(part)}" for column, part in parts)
+
+
+def _replace_types(kind: str, pattern: str, replacement: str) -> str:
+    """Replace the scalar types that match `pattern` in a possibly nested type, but not field names or enum values."""
+    quoted = r""""(?:[^"]|"")*"|'(?:[^']|'')*'"""
+    return re.sub(rf"({quoted})|\b(?:{pattern})(?=$|[,)\[])", lambda match: match[1] or replacement, kind)
 
 
 def _build_cell_concat_args(column: str, kind: str) -> str:

@@ -220,6 +220,8 @@ class PostgreSQLEngine(Engine):
     drivers = ("psycopg2", "psycopg")
     parser = "postgres"
     computes_via_join = True
+    # The row reader runs a query twice, so a sample must have the same rows each time.
+    sample_order = "hashtext(comity_rows::text)"
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
@@ -517,6 +519,19 @@ class PostgreSQLEngine(Engine):
         )
         self._apply_local_settings(dict(zip(settings, previous_values, strict=True)))
         return [(digest, int(count)) for digest, count in groups]
+
+    def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.engines.postgresql_rows import DeclaredColumn, open_postgresql_reader
+        from comity.steps.engines.postgresql_values import TEXT_FORMAT_SETTINGS
+
+        types = self.get_column_types(rows)
+        description, _ = self._execute(f"select * from {rows} comity_rows limit 0")
+        columns = [
+            DeclaredColumn(column.name, types[column.name], column.type_code, column.precision, column.scale)
+            for column in description
+        ]
+        self._apply_local_settings(TEXT_FORMAT_SETTINGS)
+        return open_postgresql_reader(self, rows, columns)
 
     def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
         """Change server settings for the rest of the current transaction."""

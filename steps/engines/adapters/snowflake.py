@@ -183,8 +183,23 @@ class SnowflakeEngine(GenericDbApiEngine):
         groups = self.run(f"select sha2({joined}, 256), sum(n) from ({hashes}) group by left(h, 3)")
         return [(digest, int(count)) for digest, count in groups]
 
-    def load_rows(self, rows: str) -> Any:
-        return super().load_rows(rows).rename(columns=str.lower)
+    def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.tables.duckdb_types import with_type_markers
+
+        table = super().open_row_reader(rows).read_all()
+        markers: dict[str, list[str]] = {}
+        for position, (name, kind) in enumerate(self.get_column_types(rows).items()):
+            if digits := re.fullmatch(r"number\((\d+),([1-9]\d*)\)", kind):
+                decimals = _to_arrow_array(table.column(position).to_pylist(), digits[0])
+                table = table.set_column(position, name, decimals)
+            elif self.get_type_family(kind) == "nested":
+                # The driver returns these values as JSON text.
+                markers[name.lower()] = ["JSON"]
+        table = table.rename_columns([name.lower() for name in table.column_names])
+        return with_type_markers(table, markers).to_reader()
+
+    def load_rows_for_hashing(self, rows: str) -> Any:
+        return super().load_rows_for_hashing(rows).rename(columns=str.lower)
 
     def _qualify_table_name(self, name: TableName) -> TableName:
         full_name = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name

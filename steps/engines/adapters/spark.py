@@ -83,6 +83,7 @@ Strings, decimals, and timestamps with a time zone are handled separately.
 _SIMPLE_TYPES: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
 """The types whose text has no comma and is the same in every session. Decimals of larger scale may use an exponent."""
 _TYPES_WITH_TEXT: Final = r"string|char|variant|binary"
+_TYPES_WITHOUT_ARROW_TYPE: Final = r"interval( (year|month).*)?"
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
     " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
@@ -95,6 +96,7 @@ class SparkEngine(Engine):
     parser = "spark"
     requires_staging = False
     has_snapshots = False
+    client_types = "spark"
     widest_types: ClassVar[Mapping[str, str]] = {
         "text": "string",
         "whole": "bigint",
@@ -338,7 +340,30 @@ class SparkEngine(Engine):
             else ""
         )
 
-    def load_rows(self, rows: str) -> object:
+    def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.tables.arrow import pa
+        from comity.steps.tables.duckdb_types import with_type_markers
+
+        cells: list[str] = []
+        markers: dict[str, list[str]] = {}
+        for name, kind in self.get_column_types(rows).items():
+            column = self.quote_identifier(name)
+            if re.fullmatch(_TYPES_WITHOUT_ARROW_TYPE, kind):
+                cells.append(f"cast({column} as string) as {column}")
+            elif kind == "variant":
+                cells.append(f"to_json({column}) as {column}")
+                markers[name] = ["JSON"]
+            else:
+                cells.append(column)
+        with _translate_executor_errors():
+            table = _collect_arrow_table(self.to_dataframe(rows).selectExpr(*cells))
+        zoned = pa.timestamp("us", self.connection.conf.get("spark.sql.session.timeZone"))
+        for position, field in enumerate(table.schema):
+            if getattr(field.type, "tz", None):
+                table = table.set_column(position, field.name, table.column(position).cast(zoned))
+        return with_type_markers(table, markers).to_reader()
+
+    def load_rows_for_hashing(self, rows: str) -> object:
         return self.to_dataframe(rows).toPandas()
 
     def find_table(self, name: TableName) -> TableName | None:
@@ -559,6 +584,22 @@ def _parse_strings(texts: Any, kind: Any) -> Any:
 
     values = pa.array(texts, pa.string())
     return (values.cast(pa.int64()) if getattr(kind, "tz", None) else values).cast(kind)
+
+
+def _collect_arrow_table(frame: Any) -> Any:
+    """Collect a DataFrame's rows as an Arrow table. Only PySpark 4 has a public method for this."""
+    from comity.steps.tables.arrow import pa
+
+    if hasattr(frame.__class__, "toArrow"):
+        return frame.toArrow()
+    if not hasattr(frame.__class__, "_collect_as_arrow"):
+        client = frame.sparkSession.client
+        return client.to_table(frame._plan.to_proto(client))[0]  # noqa: SLF001  # Spark Connect 3.5
+    batches = frame._collect_as_arrow()  # noqa: SLF001  # PySpark 3.5
+    if batches:
+        return pa.Table.from_batches(batches)
+    schema = importlib.import_module("pyspark.sql.pandas.types").to_arrow_schema(frame.schema)
+    return pa.Table.from_batches([], schema)
 
 
 def _call_ignoring_errors(function: Callable[..., object], *arguments: object) -> None:

@@ -19,7 +19,12 @@ import sqlalchemy
 import comity
 from comity.node.client import CodedReason
 from comity.steps.engines.connections import open_table
-from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.engine_base import (
+    INFINITE_DAYS,
+    INFINITE_MICROSECONDS,
+    EngineFailedError,
+    EngineUnavailableError,
+)
 from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
@@ -541,7 +546,8 @@ def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, dr
         assert set(warehouse.rows(f"years_{kind}")) == {(1,), (2024,), (9999,), (None,)}
         publish_and_read(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
         with open_table(warehouse.table(f"whole_{kind}"), "out") as target:
-            assert load_comparison_sample(target)["v"][0].year == 9999
+            infinity = INFINITE_DAYS if kind == "date" else INFINITE_MICROSECONDS
+            assert load_comparison_sample(target)["v"][0].value == infinity
         for far in ("10000-01-05", "0044-03-15 BC"):
             assert "years 1 to 9999" in capture_publish_refusal(
                 warehouse, query(kind, far), coarser("v", to="year"), name="far"
