@@ -8,9 +8,7 @@ from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.derived_state.assets import format_local_asset_name
-from comity.node.derived_state.versions import (
-    Version,
-)
+from comity.node.derived_state.versions import Version, is_adopted
 from comity.node.messages.escaping import quote_for_shell
 
 _OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
@@ -62,6 +60,8 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> Record
             f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
             f" affected too, select {'*' + name!r}."
         )
+        if is_adopted(core, version.body):
+            advice += f" If it is an external asset, run `comity adopt {quote_for_shell(name)}` instead."
     elif kind == "hash_mismatch":
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (

@@ -88,9 +88,7 @@ def find_record_gaps(
         return [describe_unreadable_facts(core, version, kind)]
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [describe_gap(core, version, kind) for kind in overwrites]
-    changes: dict[str, GapKind] = {
-        source: change for source, change in _iter_view_sources(core, version, known) if change
-    }
+    changes = dict[str, GapKind](_iter_changed_sources(core, version, known))
     gaps += [describe_view_gap(core, version, *change) for change in sorted(changes.items())]
     if not only_blocking:
         if has_unfinished_start(core, version, except_intent):
@@ -214,7 +212,22 @@ def _predates_restore(core: CoalitionCore, version: Version) -> bool:
 
 def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> set[str]:
     """Return every asset that a view reads, directly or through other views. The set is empty for a table."""
-    return {asset for asset, _ in _iter_view_sources(core, version, known)}
+    assets = set[str]()
+    seen = {version.id}
+    pending = [(core, version)]
+    while pending:
+        coalition, view = pending.pop()
+        sources = list(_find_direct_sources(coalition, view, known).items())
+        while sources:
+            asset, recorded = sources.pop()
+            latest, _ = _compare_source(coalition, view, asset, recorded)
+            if not latest and asset not in assets:
+                # Only the pipeline knows the sources of a view that has no record.
+                sources += [(name, []) for name in known.view_sources.get(asset, ())]
+            assets.add(asset)
+            pending += [(holder, source) for holder, source in latest if source.id not in seen]
+            seen.update(source.id for _, source in latest)
+    return assets
 
 
 def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
@@ -230,33 +243,43 @@ def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWr
     )
 
 
-def _iter_view_sources(
+def _iter_changed_sources(
     core: CoalitionCore, version: Version, known: KnownWrites
-) -> Iterator[tuple[str, GapKind | None]]:
-    """Yield each source of a view and of the views that it reads, with the reason why it may have changed, if any.
+) -> Iterator[tuple[str, GapKind]]:
+    """Yield each source that may have changed, with the reason. This follows only the views that haven't changed.
 
     The reason is the source's own gap, or `view_source` if the source has a newer version or no record.
     """
     pending, seen = [(core, version)], set[bytes]()
     while pending:
         coalition, view = pending.pop()
-        if view.id in seen or (declared := _find_declared_sources(coalition, view, known)) is None:
+        if view.id in seen or not (sources := _find_direct_sources(coalition, view, known)):
             continue
         seen.add(view.id)
         view = find_original_version(coalition, view)
-        recorded: dict[str, list[Version]] = {}
-        if not is_adopted(coalition, view.body):
-            for source in coalition.record_set.get_all(set(view.body.inputs), MaterializationRecord):
-                recorded.setdefault(source.body.asset, []).append(source)
-        for asset in sorted({*recorded, *declared} - {view.body.asset}):
-            latest, is_changed = _compare_source(coalition, view, asset, recorded.get(asset, ()))
+        for asset, recorded in sources.items():
+            latest, is_changed = _compare_source(coalition, view, asset, recorded)
             changes: list[GapKind] = [kind for pair in latest for kind in _iter_overwrites(*pair, known)]
             if _predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known):
                 changes.append("lost_write")
             if is_changed:
                 changes.append("view_source")
-            yield asset, next(iter(changes), None)
-            pending += [] if changes else latest
+            if changes:
+                yield asset, changes[0]
+            else:
+                pending += latest
+
+
+def _find_direct_sources(core: CoalitionCore, view: Version, known: KnownWrites) -> dict[str, list[Version]]:
+    """Map each asset that a view reads to the versions of it that the view's record lists. A table has no sources."""
+    if (declared := _find_declared_sources(core, view, known)) is None:
+        return {}
+    sources: dict[str, list[Version]] = {asset: [] for asset in declared}
+    body = find_original_version(core, view).body
+    if not is_adopted(core, body):
+        for source in core.record_set.get_all(set(body.inputs), MaterializationRecord):
+            sources.setdefault(source.body.asset, []).append(source)
+    return {asset: sources[asset] for asset in sorted(sources) if asset != body.asset}
 
 
 def _compare_source(
