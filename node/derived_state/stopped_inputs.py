@@ -12,14 +12,24 @@ from comity.node.derived_state.assets import resolve_asset_id
 
 
 def map_stopped_partitions(core: CoalitionCore) -> dict[str, set[str]]:
-    """Return the partitions of partners' shared assets that this organization can't fetch, keyed by asset ID."""
-    listings = (listing for other in core.coalitions for listing in other.partner_shares.by_node.values())
-    return {
-        terms.asset: set(terms.stopped_partitions)
-        for listing in listings
-        for terms in listing.terms
-        if terms.is_shared and terms.stopped_partitions
-    }
+    """Return the partitions of partners' shared assets that this organization can't fetch, keyed by asset ID.
+
+    If several coalitions share an asset, a partition can be fetched as long as one of them hasn't stopped it.
+    """
+    stopped = map_shared_assets(core.coalitions.list_active_cores())
+    return {asset: partitions for asset, partitions in stopped.items() if partitions}
+
+
+def map_shared_assets(cores: Iterable[CoalitionCore]) -> dict[str, set[str]]:
+    """Map each asset that partners share in any of these coalitions to the partitions that none of its shares serve."""
+    stopped: dict[str, set[str]] = {}
+    for core in cores:
+        for listing in core.partner_shares.by_node.values():
+            for terms in listing.terms:
+                if terms.is_shared:
+                    partitions = set(terms.stopped_partitions)
+                    stopped[terms.asset] = partitions & stopped.get(terms.asset, partitions)
+    return stopped
 
 
 def list_stopped_partitions(core: CoalitionCore, assets: Collection[str]) -> dict[str, list[str]]:

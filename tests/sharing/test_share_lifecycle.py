@@ -236,3 +236,19 @@ def test_stop_covers_released_and_pending_results(here):
     study.north.comity("share", "released", "--stop", "--partition", "a")
     officer("approve", "released", "--yes")
     assert (fetch(study, "a"), study.list_shared_generations()) == (["asset_not_shared"], [])
+
+
+def test_reader_in_two_coalitions_skips_only_partitions_that_both_have_stopped(here):
+    study = create_shared_study(here)
+    here.create_coalition("region", [study.north, study.institute], UNSEALED_POLICY)
+    study.north.comity("share", "released", "--coalition", "region")
+    for days, partition in enumerate("abcd"):
+        study.release(days + 1, comity.Asset("released", partition=partition))
+    for coalition, partition in (("study", "a"), ("region", "b")):
+        stop = ("--stop", "--partition", partition, "--partition", "d", "--coalition", coalition)
+        study.north.comity("share", "released", *stop)
+    listed = study.institute.bridge.list_partner_assets(complete=True)
+    assert {row.partition for row in listed if row.is_partition_stopped} == {"d"}
+    with study.open_reading_step(*(comity.Asset(RELEASED, partition=key) for key in "abc")) as step:
+        assert [step.read(RELEASED, partition=key).days[0] for key in "abc"] == [1, 2, 3]
+        step.write("pooled", step.read(RELEASED, partition="a"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -29,6 +30,7 @@ from comity.node.derived_state.results import (
 )
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.shares import get_latest_generation, get_transfer_media_type
+from comity.node.derived_state.stopped_inputs import map_shared_assets
 from comity.node.intents.execution import permitted_reads
 from comity.node.intents.execution.reported_refusals import clear_copy_refusals
 from comity.node.intents.execution.sealing_keys import find_already_released_versions, record_release
@@ -156,15 +158,21 @@ def _require_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit
 
 
 def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[PartnerFile]:
-    """Return the files of a partner's asset that a local step needs for its permitted outputs, one per partition."""
+    """Return the files of a partner's asset that a local step needs for its permitted outputs, one per partition.
+
+    If a version is recorded in several of the step's coalitions, prefer one in which the partner serves the file.
+    """
     asset, by_partition = resolve_asset_id(core, name), dict[str, PartnerFile]()
     for coalition, intent_record, permit in _require_permits(core, intent):
+        stopped = map_shared_assets([coalition]).get(asset)
         for origin, version in iter_permitted_inputs(
             coalition, intent_record, list_permitted_groups(intent_record.body, permit.body.claims)
         ):
             # Skip cross-coalition inputs, because a partner's version is also listed as an input in its own coalition.
             if (origin, version.body.asset) == (coalition, asset):
                 body = version.body
+                if body.partition in by_partition and (stopped is None or body.partition in stopped):
+                    continue
                 size, salted = (body.shared or body.content).size, body.content.salted and body.shared is None
                 by_partition[body.partition] = PartnerFile(
                     version.id.hex(),
@@ -206,6 +214,9 @@ def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> Outgo
                 f" {unescape_asset_names(version.body.asset)}"
             )
             raise RequestRefusedError("form_invalid", text, 422)
+        # The step requests the files that another coalition serves later, as it does those that don't fit the range.
+        recorded = active_permit.core.store.find_existing_ids(ids) if len(permits) > 1 else set(ids)
+        ids = tuple(takewhile(recorded.__contains__, ids))
         return OutgoingFileRequest(
             active_permit, version.member, FileRangeRequest(active_permit.permit.id, ids, request.offset)
         )
