@@ -154,8 +154,11 @@ class RecordSet:
         self._validates = validates
         self._epochs: list[EpochState] = []
         self._future_epochs: list[EpochState] = []
-        self.domains: set[str] = set()
-        """The domains in which current and former members write or have written assets."""
+        self.domains: frozenset[str] = frozenset()
+        """The domains in which current and former members write or have written assets.
+
+        An epoch replaces the set instead of changing it, so that other threads can resolve asset names.
+        """
         self._ballots: BallotTracker | None = None
         self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
         self._cached_engine: tuple[int, tuple[bytes, Edition]] | None = None
@@ -220,7 +223,7 @@ class RecordSet:
         # Records from new members verify from this point on. The current epoch still determines which records count.
         self.directory.add_member_keys(state.body.members, state.body.ballot_keys)
         (self._future_epochs if is_early or self._future_epochs else self._epochs).append(state)
-        self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
+        self.domains = self.domains.union(*(member.namespaces for member in state.members.values()))
         self._ballots = BallotTracker(
             state, (*self.state.list_by_kind("prepare"), *self.state.list_by_kind("commit"))
         )

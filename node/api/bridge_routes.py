@@ -351,11 +351,9 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
 async def record_materialization(at: NodeContextParam, body: MaterializationRequest) -> Response:
     """Record a materialized output."""
     await at.authorize_request(body)
-    home, sharing, asset = (
-        at.dependencies.home,
-        at.dependencies.sharing,
-        resolve_asset_id(at.core, body.asset),
-    )
+    home = at.dependencies.home
+    sharing = at.dependencies.sharing
+    asset = await at.service.call(resolve_asset_id, at.core, body.asset)
 
     def is_shared() -> bool:
         return any(asset in service.core.shares for service in at.service.list_all_services())

@@ -71,7 +71,8 @@ operator_routes = create_role_routes("operator")
 async def update_share(at: NodeContextParam, request: Request, body: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
     contexts = await _select_share_contexts(at, request, body)
-    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, body.asset)
+    sharing = at.dependencies.sharing
+    asset = await at.service.call(resolve_asset_id, at.core, body.asset)
     for coalition_context in contexts:
         await at.service.call(
             shares.update_share, coalition_context.core, coalition_context.dependencies.home, body
@@ -89,7 +90,8 @@ async def update_shared_partitions(
 ) -> Response:
     """Stop or resume sharing partitions of an asset, in all coalitions unless you specify one."""
     contexts = await _select_share_contexts(at, request, ShareRequest(body.asset, stop=True))
-    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, body.asset)
+    sharing = at.dependencies.sharing
+    asset = await at.service.call(resolve_asset_id, at.core, body.asset)
     homes = {context.core: context.dependencies.home for context in contexts}
     await at.service.call(partition_stops.update_partitions, homes, sharing.files, body)
     await sharing.reconcile_partitions(at.service, asset, set(body.partitions))

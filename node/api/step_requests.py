@@ -129,7 +129,9 @@ async def handle_read_request(service: CoalitionService, request: ReadRequest) -
                 coalition, await service.call(_list_partitions_to_refresh, coalition.core, request)
             )
     response = await service.call(reads.verify_read, core, request)
-    hint = "" if response.admitted else format_audit_mode_hint(core, resolve_asset_id(core, request.asset))
+    if response.admitted:
+        return response
+    hint = await service.call(lambda: format_audit_mode_hint(core, resolve_asset_id(core, request.asset)))
     if hint and response.causes:
         first, *others = response.causes
         first = replace(first, message=format_clause(first.message or first.code, hint))

@@ -35,7 +35,7 @@ def build_state_unavailable_error() -> RequestRefusedError:
 
 
 class NodeState:
-    """The only access to `NodeRow` tables and held runs. Use it on the worker thread.
+    """The only access to `NodeRow` tables and held runs.
 
     While the state is unavailable, reading a row that protects data raises `RequestRefusedError` with the code
     `governance_missing`. Reading any other row returns only what has been saved in the meantime.

@@ -21,6 +21,8 @@ from comity.attestation.authority.epochs import (
     verify_successor,
 )
 from comity.attestation.authority.signing import add_signature, compute_key_id
+from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import MEMBERS_MAX
@@ -484,3 +486,11 @@ def test_chain_requires_commits_for_every_ballot_epoch() -> None:
     assert [len(each.commits) for each in verify_epoch_chain(records, said)] == [0, 3, 3]
     with pytest.raises(VerificationError, match="not approved in a member ballot"):
         verify_epoch_chain(records, said[1:])
+
+
+def test_adopting_an_epoch_does_not_disturb_a_thread_that_iterates_over_domains() -> None:
+    record_set = RecordSet(ENGINES)
+    in_progress = iter(record_set.domains)
+    record_set.adopt_epoch(signed(body_of(member(A), member(B)), A, B))
+    assert list(in_progress) == []
+    assert record_set.domains == {A, B}
