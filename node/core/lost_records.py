@@ -84,6 +84,28 @@ def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor 
     return HistoryCursor(since=since, at=progress.at, before=progress.record or None)
 
 
+def list_loss_periods(core: CoalitionCore) -> list[tuple[int, int]]:
+    """Return the start and end of each period whose records a restored or replaced store may lack."""
+    periods = [(restore.backup, restore.at) for restore in core.restore_state.read_restores()]
+    if core.store.copied_at:
+        periods.append((determine_loss_start_time(core), core.store.copied_at))
+    return [(start - MARGIN_S, end + MARGIN_S) for start, end in periods]
+
+
+def list_members_to_catch_up_with(core: CoalitionCore) -> list[str]:
+    """Return the members whose governance records a restored or replaced store may still lack."""
+    if not list_loss_periods(core):
+        return []
+    # A node recovers its own records from a peer only after it has pulled the peer's governance records.
+    recovered = {
+        get_member_id(row.peer)
+        for row in core.store.find_all(RecoveryProgressRow, core.coalition)
+        if row.incarnation == core.store.incarnation and not row.at
+    }
+    others = core.record_set.epoch.members.keys() - recovered - {core.identity.member}
+    return sorted(member for member in others if not core.voter.is_synced_with({member}))
+
+
 def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
     """Return the IDs of the intents that must be recovered along with the lost records that a peer sent back.
 

@@ -124,7 +124,7 @@ class Site:
         no longer matches the table.
 
         Raises:
-            `RequestRefusedError`: `offer_refused`.
+            `RequestRefusedError`: `offer_refused`, or `governance_missing` if a coalition is unavailable.
         """
         core = service.core
         offer = await service.call(offers.find_own_offer, core, request.table)
@@ -145,6 +145,7 @@ class Site:
                     or f"The response history for {request.table} is intact, so there is no loss to accept."
                     " Use --accept-loss only if the history is lost, is full, or no longer matches the table."
                 )
+            await service.call(site_responses.require_complete_query_history, core)
             offer_request = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).form
             cut = await service.call(core.clock.now) if offer_request.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)

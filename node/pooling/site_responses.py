@@ -28,6 +28,7 @@ from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import format_clause
 from comity.node.client.runner_pipe import RebuildHistoryJob, SiteResponseJob
 from comity.node.core.core import CoalitionCore
+from comity.node.core.lost_records import list_loss_periods, list_members_to_catch_up_with
 from comity.node.derived_state.agents import get_start_of_day
 from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.pooled_queries import (
@@ -202,6 +203,27 @@ def _build_response_job(
     )
 
 
+def require_complete_query_history(core: CoalitionCore) -> None:
+    """Refuse to reset a response history while the node may be unaware of queries that it has answered.
+
+    Offers in any of the node's coalitions can share the history.
+
+    Raises:
+        `RequestRefusedError`: `offer_refused`, or `governance_missing` if a coalition is unavailable.
+    """
+    if core.coalitions.unavailable:
+        raise core.coalitions.unavailable[0].build_unavailable_error()
+    for coalition in core.coalitions.list_active_cores():
+        members = list_members_to_catch_up_with(coalition)
+        if members and get_current_pool_tables(coalition.record_set):
+            raise offers.build_offer_refusal(
+                "The response history was not reset, because this node was restored and may have answered queries"
+                f" that it no longer knows about. It has not yet synced with these members of {coalition.name}:"
+                f" {', '.join(members)}.",
+                "Try again once they are online, or have been removed from the coalition.",
+            )
+
+
 def build_history_replay_jobs(
     core: CoalitionCore, home: NodeDirectory, memory: bytes
 ) -> list[RebuildHistoryJob]:
@@ -216,9 +238,8 @@ def build_history_replay_jobs(
             offer = offers.find_own_offer(coalition, table)
             if offer is not None and offer.body.memory == memory:
                 data = offers.resolve_data_for_offer(coalition, home, offer)
-                jobs.append(
-                    RebuildHistoryJob(data, _list_answered_queries(coalition, table), offer.body.least_group)
-                )
+                queries = _list_answered_queries(coalition, table) + _list_doubtful_queries(coalition, table)
+                jobs.append(RebuildHistoryJob(data, list(dict.fromkeys(queries)), offer.body.least_group))
     return jobs
 
 
@@ -227,6 +248,21 @@ def _list_answered_queries(core: CoalitionCore, table: str) -> list[str]:
     table_queries = (query for query in iter_pooled_queries(core) if query.body.table == table)
     answered_sql = (query.body.sql for query in table_queries if list_sent_responses(core, query))
     return list(dict.fromkeys(reversed(list(islice(answered_sql, REPLAYED_QUERIES_MAX)))))
+
+
+def _list_doubtful_queries(core: CoalitionCore, table: str) -> list[str]:
+    """Return the SQL of the queries whose response a restore may have erased from the node's records, oldest first.
+
+    Only the requester can return the record that a response was sent, and it gains from withholding that record.
+    """
+    periods = list_loss_periods(core)
+    doubtful_sql: list[str] = []
+    for query in iter_pooled_queries(core) if periods else ():
+        body = query.body
+        was_open = any(query.header.at <= end and body.not_after >= start for start, end in periods)
+        if was_open and body.table == table and core.identity.member in body.sites:
+            doubtful_sql.append(body.sql)
+    return list(dict.fromkeys(doubtful_sql))[:REPLAYED_QUERIES_MAX][::-1]
 
 
 def list_sent_responses(core: CoalitionCore, query: PooledQueryRecord) -> list[VersionRecord]:

@@ -275,3 +275,29 @@ def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path, monkey
         for member in (institute, south):
             member.comity("audit", "--out", tmp_path / member.name)
             command_line.run_comity("verify", tmp_path / member.name)
+
+
+@pytest.mark.parametrize("requester", ["offline", "withholding"])
+def test_reset_history_covers_queries_that_were_answered_after_the_backup(requester, monkeypatch):
+    if requester == "withholding":
+        monkeypatch.setattr("comity.node.core.peer_requests.collect_lost_records", lambda *_: [])
+    with run_study_harness() as here:
+        members = institute, north, _, _ = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)]
+        here.create_coalition("study", members, build_pooling_policy("visits"))
+        offer_table(north, institute, "visits", build_visits_table(east=42, icu=1))
+        saved = back_up_node(north)
+        assert patients(institute) == (43, 43)
+        if requester == "offline":
+            institute.stop()
+        restore_node(here, north, saved)
+        if requester == "offline":
+            assert INSTITUTE in north.run_for_output("offer", "--accept-loss", "visits", "--yes", status=1)
+            assert not any(decode_body(record).forgets for record in north.list_records("study", "offer"))
+            here.start(institute)
+        for member in members:
+            here.wait_until_connected(member, "study")
+        north.comity("offer", "--accept-loss", "visits", "--yes")
+        offer = north.comity("offer")["offers"][0]["entry"]["offer"]
+        wait_until_truthy(lambda: offer in str(institute.comity("pool", "--tables")))
+        # Any other range, combined with the earlier total, would narrow down the size of the small ward.
+        assert patients(institute, f"{PATIENTS} WHERE ward = 'east'") == (39, 43)
