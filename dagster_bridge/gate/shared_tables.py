@@ -161,9 +161,13 @@ def assemble_input_value(
 
     if len(partitions) > 1 and requested_type.is_single_table:
         by_key = {**(others or {}), **dict(tables)}
-        return prevent_spill_if_sealed(
-            requested_type.combine_partitions([by_key[key] for key in partitions if key in by_key])
+        combined = requested_type.combine_partitions(
+            [by_key[key] for key in partitions if key in by_key],
+            lambda message: context.log.warning(
+                "Comity: Input %s: %s", context.asset_key.to_user_string(), message
+            ),
         )
+        return prevent_spill_if_sealed(combined)
     values = {
         **(others or {}),
         **{key: prevent_spill_if_sealed(requested_type.convert_table(table)) for key, table in tables},

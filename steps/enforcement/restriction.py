@@ -56,6 +56,7 @@ from comity.steps.tables.arrow import (
     validate_column_names,
 )
 from comity.steps.tables.batches import BatchedTable, get_batch_source, read_first_batches
+from comity.steps.tables.category_order import list_ordered_leaves
 from comity.steps.tables.duckdb_types import read_type_markers
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
@@ -118,8 +119,8 @@ def restrict_table(
     columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     layout = read_layout(first[0].schema)
     has_new_layout = layout is not None and not layout.is_stored
-    has_ordered_column = any(map(_is_ordered_dictionary, first[0].schema))
-    if has_ordered_column or has_new_layout or (columns_to_count and not source.is_rereadable):
+    has_fragile_order = _may_lose_category_order(first[0].schema, permitted)
+    if has_fragile_order or has_new_layout or (columns_to_count and not source.is_rereadable):
         # Ordered categories and index labels depend on all rows, and a reader can be consumed only once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
@@ -204,8 +205,17 @@ def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> Rest
     )
 
 
-def _is_ordered_dictionary(column: Any) -> bool:
-    return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
+def _may_lose_category_order(schema: Any, permitted: PermittedOutput) -> bool:
+    """Check whether a table's batches could end up with different lists of categories whose order is significant.
+
+    The batches of a DuckDB enum all have the same list, unless the permit has their unused categories removed.
+    """
+    if any(pa.types.is_dictionary(field.type) and field.type.ordered for field in schema):
+        return True
+    is_unrestricted = permitted.mode != "restrict" and permitted.all_columns and not permitted.columns
+    if is_unrestricted and not permitted.obligations and not needs_pii_scan(permitted):
+        return False
+    return any(list_ordered_leaves(schema, name) for name in schema.names)
 
 
 def _restrict_in_batches(

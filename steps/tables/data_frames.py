@@ -12,15 +12,18 @@ from __future__ import annotations
 import copy
 import importlib
 import importlib.util
+import logging
 import sys
 import typing
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 from comity.steps.tables.arrow import Table, convert_to_arrow, is_table_source, pd, redact_errors
+from comity.steps.tables.category_order import cast_categories_to_enums, unify_partition_categories
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
 from comity.steps.tables.pandas_types import TABLE_KIND_KEY, get_schema_metadata, pa, to_original_frame
@@ -47,7 +50,12 @@ _KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_LAZY, RELATION)
 _LAZY_CONVERTERS: Final = {POLARS_LAZY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
 """Converters for the table kinds that read rows from the file lazily."""
 
+log = logging.getLogger("comity")
 T = TypeVar("T")
+
+
+def _log_warning(message: str) -> None:
+    log.warning("Comity: %s", message)
 
 
 def is_lazy(value: object) -> bool:
@@ -129,8 +137,12 @@ class RequestedTableType:
         selected = table if self.columns is None else _select_columns(table, self.columns)
         return convert_to_kind(selected, self.kind or _read_saved_table_kind(table))
 
-    def combine_partitions(self, tables: Sequence[object]) -> object:
+    def combine_partitions(
+        self, tables: Sequence[object], warn: Callable[[str], object] = _log_warning
+    ) -> object:
         """Concatenate the tables of several partitions, in order, into one table of the requested kind.
+
+        `warn` receives a message for each column of ordered categories whose order the partitions don't determine.
 
         Raises:
             `UnwritableError`: if a column's type differs between partitions, or a requested column is missing.
@@ -139,7 +151,15 @@ class RequestedTableType:
             table.read_all() if isinstance(table, ParquetTable) else convert_to_arrow(table)
             for table in tables
         )
-        return self.convert_table(_concat_losslessly(list(arrow_tables)))
+        joined, unordered = _concat_losslessly(list(arrow_tables))
+        for name in unordered:
+            if self.columns is None or name in self.columns:
+                warn(
+                    f"Column {name!r} was read without the order of its categories, because its partitions list"
+                    " different categories, which don't determine a single order. An export lists only the"
+                    " categories that its rows use. Set the order again before you sort or compare the values."
+                )
+        return self.convert_table(joined)
 
 
 def _read_saved_table_kind(table: Any) -> str:
@@ -180,7 +200,8 @@ def convert_to_kind(table: object, kind: str) -> object:
         untyped: Any = table
         return apply_type_hints(untyped) if kind == ARROW else untyped.to_reader()
     if kind == RELATION:
-        return importlib.import_module("duckdb").connect().from_arrow(table)
+        relation = importlib.import_module("duckdb").connect().from_arrow(table)
+        return cast_categories_to_enums(relation, cast("Any", table).schema, lambda _: [table])
     frame = _convert_to_polars(table)
     return frame.lazy() if kind == POLARS_LAZY else frame
 
@@ -198,20 +219,21 @@ def disable_disk_spill(value: T) -> T:
 def concat_partition_tables(tables: Sequence[Table]) -> Table:
     """Concatenate the Arrow tables of several partitions, promoting their columns to common types.
 
-    If a partition has no rows, the type of its string columns may be only a placeholder. Those columns therefore don't
-    affect the resulting types.
+    If a column has no values in a partition, its type there may be only a placeholder, so it doesn't affect the result.
 
     Raises:
         ArrowException: if a column has incompatible types.
     """
-    typed = {
-        field.name for table in tables if len(table) for field in table.schema if field.type != pa.null()
-    }
+    value_types: dict[str, set[Any]] = defaultdict(set)
+    for table in tables:
+        for field, column in zip(table.schema, table.columns, strict=True):
+            if column.null_count < len(column):
+                value_types[field.name].add(field.type)
 
-    def cast_empty_string_columns_to_null(table: Table) -> Table:
-        for position, field in enumerate(() if len(table) else table.schema):
-            if field.name in typed and field.type == pa.string():
-                table = table.set_column(position, field.name, pa.nulls(0))
+    def clear_placeholder_types(table: Table) -> Table:
+        for position, field in enumerate(table.schema):
+            if value_types[field.name] and field.type not in value_types[field.name]:
+                table = table.set_column(position, field.name, pa.nulls(len(table)))
         return table
 
     def cast_timestamps_to_microseconds(table: Table) -> Table:
@@ -223,14 +245,14 @@ def concat_partition_tables(tables: Sequence[Table]) -> Table:
         return table
 
     try:
-        return pa.concat_tables(map(cast_empty_string_columns_to_null, tables), promote_options="permissive")
+        return pa.concat_tables(map(clear_placeholder_types, tables), promote_options="permissive")
     except pa.ArrowInvalid:
         # Arrow picks the finer unit, but nanoseconds can't represent the year 9999. Retry in microseconds. The cast
         # fails if it would lose precision.
         fields = (field for table in tables for field in table.schema)
         in_microseconds = {field.name for field in fields if getattr(field.type, "unit", "") == "us"}
         return pa.concat_tables(
-            map(cast_timestamps_to_microseconds, map(cast_empty_string_columns_to_null, tables)),
+            map(cast_timestamps_to_microseconds, map(clear_placeholder_types, tables)),
             promote_options="permissive",
         )
 
@@ -248,21 +270,37 @@ def _select_columns(table: Any, columns: Sequence[str]) -> Any:
 
 
 @redact_errors
-def _concat_losslessly(tables: Sequence[Table]) -> Table:
+def _concat_losslessly(tables: Sequence[Table]) -> tuple[Table, list[str]]:
+    """Return the concatenated partitions, and the names of the columns whose categories have lost their order."""
     if not tables:
-        return pa.table({})
+        return pa.table({}), []
     try:
-        joined = concat_partition_tables(tables).combine_chunks()
-        for table in filter(len, tables):
-            for field in table.schema:
-                _require_lossless_cast(table.column(field.name), joined.schema.field(field.name).type)
-        return with_layout(joined, _merge_layouts(tables))
+        return _concat_or_raise(tables)
     except pa.ArrowException:
-        raise build_unwritable_error(
-            "partitions_not_mapped",
-            "Cannot combine the partitions into one table, because a column's type differs between them."
-            " Annotate the input as a dict of tables, and combine them in your function.",
-        ) from None
+        name = _find_incompatible_column(tables)
+    raise build_unwritable_error(
+        "partitions_not_mapped",
+        f"Cannot combine the partitions into one table, because the type differs between them in {name}."
+        " Annotate the input as a dict of tables, and combine them in your function.",
+    )
+
+
+def _concat_or_raise(tables: Sequence[Table]) -> tuple[Table, list[str]]:
+    joined, unordered = unify_partition_categories(concat_partition_tables(tables), tables)
+    for table in tables:
+        for field in table.schema:
+            _require_lossless_cast(table.column(field.name), joined.schema.field(field.name).type)
+    return with_layout(joined.combine_chunks(), _merge_layouts(tables)), unordered
+
+
+def _find_incompatible_column(tables: Sequence[Table]) -> str:
+    """Describe the first column whose partitions can't be concatenated, for an error message."""
+    for name in dict.fromkeys(name for table in tables for name in table.column_names):
+        try:
+            _concat_or_raise([table.select([name]) for table in tables if name in table.column_names])
+        except pa.ArrowException:
+            return f"column {name!r}"
+    return "a column"
 
 
 def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
@@ -278,6 +316,8 @@ def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
 
 def _require_lossless_cast(column: Any, target_type: Any) -> None:
     """Raise `ArrowInvalid` if casting a column to `target_type` would turn text into bytes or round decimals."""
+    if column.null_count == len(column):
+        return
     if pa.types.is_decimal(column.type) and pa.types.is_floating(target_type):
         if not column.cast(target_type).cast(column.type).equals(column):
             raise pa.ArrowInvalid("rounded")

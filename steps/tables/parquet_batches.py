@@ -35,8 +35,11 @@ from comity.steps.tables.batches import (
     read_next_batch,
     to_batches_if_large,
 )
+from comity.steps.tables.category_order import cast_categories_to_enums
 from comity.steps.tables.open_file import OpenFile
+from comity.steps.tables.pandas_types import get_schema_metadata
 from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
+from comity.steps.tables.parquet_types import build_type_hint_metadata
 
 ROW_GROUP_BYTES: Final = 128 * 1_048_576
 """The size at which a row group is ended early, because the whole group is in memory while it is written."""
@@ -84,8 +87,13 @@ def write_scratch_parquet(table: BatchedTable, file: BinaryIO) -> None:
     Raises:
         OSError: if writing to the file fails.
     """
-    with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
-        for group in iter_row_groups(table.tables, COPY_ROWS, COPY_BYTES):
+    groups = iter_row_groups(table.tables, COPY_ROWS, COPY_BYTES)
+    first = next(groups, table.schema.empty_table())
+    schema = table.schema.with_metadata(get_schema_metadata(table.schema) | build_type_hint_metadata(first))
+    # Without a dictionary page, categories would be read back in the order in which they first appear.
+    encoded = [column.name for column in schema if pa.types.is_dictionary(column.type)]
+    with pq.ParquetWriter(file, schema, compression="none", use_dictionary=encoded) as writer:
+        for group in chain([first], groups):
             writer.write_table(group)
 
 
@@ -163,7 +171,8 @@ def to_batch_reader(table: ParquetTable) -> Any:
 def to_duckdb_relation(table: ParquetTable) -> Any:
     """Wrap a Parquet table in a DuckDB relation, which reads only the columns and rows that a query needs."""
     source = table.open_reader().to_arrow_dataset(table.schema)
-    return importlib.import_module("duckdb").connect().from_arrow(source)
+    relation = importlib.import_module("duckdb").connect().from_arrow(source)
+    return cast_categories_to_enums(relation, table.schema, table.iter_column_batches)
 
 
 def to_lazy_frame(table: ParquetTable) -> Any:

@@ -153,6 +153,15 @@ def _join_primitives(parts: list[Any], data_type: Any) -> Any:
     )
 
 
+def read_type_hints(schema: Any) -> dict[str, _TypeHint]:
+    """Return the type hints in an Arrow schema's metadata by column name, or none if they are malformed."""
+    metadata: dict[bytes, bytes] = schema.metadata or {}
+    try:
+        return msgspec.json.decode(metadata.get(TYPE_HINTS_KEY, b"{}"), type=dict[str, _TypeHint])
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return {}
+
+
 def apply_type_hints(table: Any) -> Any:
     """Restore a table's types from the hints in its metadata, and remove the hints.
 
@@ -161,9 +170,8 @@ def apply_type_hints(table: Any) -> Any:
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
     if TYPE_HINTS_KEY not in metadata:
         return table
-    hints: dict[str, _TypeHint] = {}
-    with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
-        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS_KEY), type=dict[str, _TypeHint])
+    hints = read_type_hints(table.schema)
+    del metadata[TYPE_HINTS_KEY]
     for position, field in enumerate(table.schema):
         if field.name in hints and _can_store_categories(field.type):
             with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
