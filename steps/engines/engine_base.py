@@ -37,9 +37,6 @@ BATCH_ROWS: Final = 50_000
 """The number of rows or distinct values to load into Python at a time."""
 DECIMAL_DIGITS_MAX: Final = 38
 """The precision of the largest decimal type that Arrow, DuckDB, and Polars share. Longer numbers are read as text."""
-INFINITE_DAYS: Final = 2**31 - 1
-INFINITE_MICROSECONDS: Final = 2**63 - 1
-"""The numbers that stand for an infinite date and an infinite timestamp in Arrow, as they do in DuckDB."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
 """The prefixes of the reasons that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.steps.engines.engine_base import INFINITE_DAYS, INFINITE_MICROSECONDS
 from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.infinite_dates import INFINITE_DAYS, INFINITE_MICROSECONDS
 
 TEXT_FORMAT_SETTINGS: Final = {
     "datestyle": "ISO",

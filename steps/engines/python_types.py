@@ -11,13 +11,12 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Sequence
-from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final
 
 import numpy as np
 
-from comity.steps.engines.engine_base import INFINITE_DAYS, INFINITE_MICROSECONDS, ClientTypes
+from comity.steps.engines.engine_base import ClientTypes
 from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pc, pd
 from comity.steps.tables.data_frames import (
     ARROW,
@@ -29,12 +28,13 @@ from comity.steps.tables.data_frames import (
     convert_to_kind,
 )
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+from comity.steps.tables.infinite_dates import replace_infinite_dates
 from comity.steps.tables.leaves import list_leaf_types, map_leaves
 from comity.steps.tables.pandas_types import ARROW_ERRORS, convert_to_pandas
 
 _DOUBLE_DIGITS: Final = 15
 """Every decimal number with this many digits survives a round trip through a double."""
-_DAY_NANOSECONDS: Final = timedelta(days=1) // timedelta(microseconds=1) * 1000
+_DAY_NANOSECONDS: Final = 86_400 * 10**9
 
 
 def convert_engine_tables(
@@ -119,29 +119,12 @@ def _convert_to_driver_type(array: Any) -> Any:
             for interval in intervals
         ]
         return pa.array(microseconds, pa.duration("us"))
-    return _replace_infinities(array)
-
-
-def _replace_infinities(array: Any) -> Any:
-    """Replace infinite dates and timestamps with the earliest and latest ones that Python has."""
-    if pa.types.is_date32(array.type):
-        infinity = INFINITE_DAYS
-        limits = (date.min, date.max)
-    elif pa.types.is_timestamp(array.type) and array.type.unit == "us":
-        infinity = INFINITE_MICROSECONDS
-        limits = (datetime.min, datetime.max)  # noqa: DTZ901  # Arrow takes them as UTC
-    else:
-        return array
-    for number, limit in zip((-infinity, infinity), limits, strict=True):
-        array = pc.if_else(
-            pc.equal(array, pa.scalar(number, array.type)), pa.scalar(limit, array.type), array
-        )
-    return array
+    return replace_infinite_dates(array)
 
 
 def _convert_to_series(column: Any, client_types: ClientTypes) -> Any:
     if client_types == "arrow":
-        column = _map_column_leaves(column, _replace_infinities)
+        column = _map_column_leaves(column, replace_infinite_dates)
     elif column.null_count == len(column) and client_types == "driver":
         return pd.Series([None] * len(column), dtype=object)
     elif pa.json_() in list_leaf_types(column.type):

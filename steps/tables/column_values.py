@@ -191,7 +191,7 @@ def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
             for the code that reads it next.
     """
     if is_spark_batch_frame(frame := value.spark_frame if isinstance(value, InspectedTable) else value):
-        yield from iter_in_memory_columns(frame.limit(ENGINE_ROWS).toPandas())
+        yield from iter_in_memory_columns(_sample_spark_frame(frame))
     elif isinstance(value, InspectedTable):
         yield from (
             column for part in value.read_columns(value.names) for column in iter_in_memory_columns(part)
@@ -218,6 +218,16 @@ def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
         yield from iter_in_memory_columns(pa.table(value))
     else:
         yield from iter_in_memory_columns(value)
+
+
+def _sample_spark_frame(frame: Any) -> Any:
+    """Load a Spark DataFrame's first rows into pandas. A `bigint` becomes a decimal, so that it isn't rounded."""
+    casts = [
+        f"cast(c{position} as decimal(19, 0))" if kind == "bigint" else f"c{position}"
+        for position, (_, kind) in enumerate(frame.dtypes)
+    ]
+    numbered = frame.limit(ENGINE_ROWS).toDF(*(f"c{position}" for position in range(len(casts))))
+    return numbered.selectExpr(*casts).toDF(*frame.columns).toPandas()
 
 
 def iter_leaf_arrays(cells: Any, *, parse_json: bool = False) -> Iterator[Any]:

@@ -19,15 +19,11 @@ import sqlalchemy
 import comity
 from comity.node.client import CodedReason
 from comity.steps.engines.connections import open_table
-from comity.steps.engines.engine_base import (
-    INFINITE_DAYS,
-    INFINITE_MICROSECONDS,
-    EngineFailedError,
-    EngineUnavailableError,
-)
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.infinite_dates import INFINITE_DAYS, INFINITE_MICROSECONDS
 from permits import build_permitted_output
 from query_publishing import (
     KEY,

@@ -262,6 +262,15 @@ def test_spark_keeps_the_dtypes_of_to_pandas(dialect):
     pd.testing.assert_frame_equal(read_frame(warehouse), expected, check_exact=True)
 
 
+@pytest.mark.parametrize("dialect", list(parametrize_engines("spark")))
+def test_spark_output_is_compared_with_its_exact_ids(dialect):
+    with open_table(create_warehouse(dialect).table("t"), "t") as target:
+        frame = target.engine.to_dataframe(f"(select explode(array({LARGE_ID}, null)) as `account.id`)")
+        (column,) = column_values.iter_computed_columns(frame)
+
+    assert (column.name, column.read().to_pylist()) == ("account.id", [LARGE_ID, None])
+
+
 @pytest.mark.quick
 def test_sqlite_columns_with_several_types_lose_nothing():
     with closing(sqlite3.connect(":memory:")) as connection:
