@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 from comity.steps.share_checks.plaintext import OpenView
+from comity.steps.share_checks.thrift import Struct, decode_struct
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import BATCH_ROWS, Table, pa, pq
 from comity.steps.tables.formats import FileFormat
 
 PARQUET_MAGIC: Final = b"PAR1"
+TRAILER_BYTES: Final = 8
+"""The footer's length and the magic bytes that follow the footer."""
 BATCH_BYTES: Final = 8 * 1_048_576
 _BUFFER_BYTES: Final = 65_536
 """How much of each Parquet column is read ahead. Without a buffer, Arrow loads a row group's whole column."""
@@ -28,6 +32,20 @@ class UploadedParquet:
             self.metadata.row_group(number) for number in range(self.metadata.num_row_groups)
         ]
         self.rows = sum(group.num_rows for group in self.row_groups)
+
+    def read_range(self, start: int, length: int) -> bytes:
+        """Read at most `length` bytes at a position, and raise `ValueError` if either number is negative."""
+        if min(start, length) < 0:
+            raise ValueError("negative position or length")
+        view = self._open_view()
+        view.seek(start)
+        return view.read(length)
+
+    @cached_property
+    def footer(self) -> tuple[Struct, int]:
+        """The decoded footer and the number of bytes that it uses. Arrow's `metadata` omits some of its fields."""
+        length = int.from_bytes(self.read_range(self.size - TRAILER_BYTES, 4), "little")
+        return decode_struct(self.read_range(self.size - TRAILER_BYTES - length, length))
 
     def open_reader(self, **options: Any) -> Any:
         return pq.ParquetFile(

@@ -79,6 +79,17 @@ def build_bad_files():
         "categories in a list": (to_parquet(table.set_column(0, "ward", listed)), values, False),
         "field metadata": (to_parquet(annotated), values, False),
         "appended file": (to_parquet(GOOD.assign(email=ADDRESS)) + to_parquet(GOOD), values, False),
+        "appended file with a page index": (
+            to_parquet(GOOD.assign(email=ADDRESS), write_page_index=True)
+            + to_parquet(GOOD, write_page_index=True),
+            values,
+            False,
+        ),
+        "dropped column's name": (
+            to_parquet(pa.Table.from_pandas(GOOD.assign(Ann=1)).select(list(GOOD))),
+            values,
+            False,
+        ),
     }
 
 

@@ -71,7 +71,7 @@ def publish_owner_policy(
 
 
 def _iter_published_rules(signing: SigningContext, member: str) -> Iterator[str]:
-    """Yield the rules of the organization's current owner policy, if it has one and the node's records are available."""
+    """Yield the rules of the organization's current owner policy, from the running node or its store."""
     from comity.node.client import NodeError
     from comity.node.offline_signing import open_stopped_node
     from comity.protocol.bodies.governance import OwnerPolicy

@@ -44,6 +44,7 @@ READERS = {
     "steps/tables/csv_cells.py": "the reader",
     "steps/tables/csv_normalization.py": "the reader",
     "steps/share_checks/uploaded_tables.py": "the node checks raw dictionary pages, and passes no value on",
+    "steps/share_checks/file_metadata.py": "decodes only the footer's copy of the Arrow schema",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
     "steps/dbt/discovery.py": "the first line of a seed, as dbt reads it",
