@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
@@ -35,7 +35,7 @@ from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
 from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
 from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_partitions
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
-from comity.dagster_bridge.introspection.asset_facts import is_virtual, list_view_parents
+from comity.dagster_bridge.introspection.asset_facts import find_input_keys, is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
 from comity.dagster_bridge.introspection.partitionings import to_partitioning
@@ -47,6 +47,7 @@ from comity.dagster_bridge.introspection.project_io_managers import (
 from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import (
     get_asset_metadata,
+    get_input_asset_key,
     get_step_asset_id,
     iter_op_input_keys,
     list_output_partitions,
@@ -145,6 +146,7 @@ class GovernedStep(StepLifecycle):
 
     def __post_init__(self) -> None:
         self._inputs_by_output = {output.asset: output.reads for output in self.request.outputs}
+        self.input_facts.is_waived = self.unbound.reads == "allow"
         self.checks = CheckReporter(
             self.client, self.reads, frozenset(self._inputs_by_output), realm=self.response.apart
         )
@@ -500,7 +502,12 @@ class GovernedStep(StepLifecycle):
         has_verified_inputs = any(
             self.should_verify_input(step_input.asset) for step_input in self.request.inputs
         )
-        self.start(starting, has_read=has_verified_inputs, is_continuation=may_reuse_start)
+        input_kinds = self.classify_inputs(unread="unhashed")
+        for name in self._list_sibling_inputs(context):
+            input_kinds[name] = "hash_on_read"
+        self.start(
+            starting, input_kinds=input_kinds, has_read=has_verified_inputs, is_continuation=may_reuse_start
+        )
         if not op_outputs and self.has_sealed_data:
             # Fetch the key now, because the permit may expire before the op finishes.
             self.get_intermediate_key()
@@ -753,7 +760,11 @@ class GovernedStep(StepLifecycle):
         self._verify_dbt_inputs(
             context, [key for name, key in keys.items() if self.should_verify_input(name)]
         )
-        self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
+        unverified = set(locations)
+        if self.has_permit:
+            # Some dependencies aren't inputs of any op, such as an asset's own earlier partitions.
+            unverified.update(filter(self.should_verify_input, unread - self._list_sibling_inputs(context)))
+        self.unverified_inputs = frozenset(unverified) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":
             names = sorted(self.unverified_inputs)
             raise ReadRefused(
@@ -762,6 +773,15 @@ class GovernedStep(StepLifecycle):
                 [CodedReason("input_not_bound", {"asset": name}) for name in names],
                 self.response,
             )
+
+    def _list_sibling_inputs(self, context: StepExecutionContext) -> set[str]:
+        """List the inputs that only other ops of this op's graph receive. Each op presents the evidence for its own."""
+        if context.assets_def is None or context.node_handle.parent is None:
+            return set()
+        names = (step_input.name for step_input in context.step.step_inputs)
+        keys = set(context.assets_def.keys_by_input_name.values())
+        keys.difference_update(get_input_asset_key(context, name) for name in names)
+        return {get_step_asset_id(context, key) for key in keys}
 
     def _verify_dbt_inputs(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
         """Inspect the dbt models that a Python step reads. A dbt step checks its inputs inside the dbt process."""
@@ -779,13 +799,17 @@ class GovernedStep(StepLifecycle):
     def _collect_input_facts(self, context: StepExecutionContext) -> None:
         """Collect what Dagster knows about each governed input, for the evidence that the node checks at the start."""
         graph, lost = context.job_def.asset_layer.asset_graph, self._find_lost_writes(context)
-        self.input_facts.unhashed = self.unverified_inputs
-        self.input_facts.is_waived = self.unbound.reads == "allow"
-        for key in iter_op_input_keys(context):
+        outputs = context.assets_def.keys if context.assets_def is not None else ()
+        for key in {*iter_op_input_keys(context), *find_input_keys(graph, outputs)}:
             if self.should_verify_input(name := get_step_asset_id(context, key)):
-                self.input_facts.writes[name] = collect_write_evidence(
-                    graph, key, set(self.list_input_partitions(name)), lost
-                )
+                writes = collect_write_evidence(graph, key, set(self.list_input_partitions(name)), lost)
+                recomputed = [output.partition for output in self.get_requested_outputs(name)]
+                self.input_facts.writes[name] = replace(writes, recomputed=recomputed)
+        if lost is not None:
+            from comity.dagster_bridge.gate.restored_lists import find_list_state
+
+            for name in self.restored_lists:
+                self.input_facts.lists[name] = find_list_state(self, context, name, lost, self.tables.data)
 
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore."""

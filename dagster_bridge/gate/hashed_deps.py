@@ -66,7 +66,7 @@ def verify_exports_and_lists(
     for key in sorted(to_hash):
         name = get_step_asset_id(context, key)
         partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
-        with AssetLoader(full_graph, context.instance, partial(_verify_partition, step, name)) as loader:
+        with AssetLoader(full_graph, context.instance, partial(verify_partition, step, name)) as loader:
             is_hashed = _verify_partitions(loader, context, key, partitions)
         if not is_hashed and _is_closed_upload(step) and full_graph.get(key).is_external:
             context.log.warning(
@@ -104,9 +104,7 @@ def _verify_partitions(
     return hashed_count == len(partitions)
 
 
-def _verify_partition(
-    step: StepLifecycle, name: str, manager: dg.IOManager, context: dg.InputContext
-) -> bool:
+def verify_partition(step: StepLifecycle, name: str, manager: dg.IOManager, context: dg.InputContext) -> bool:
     """Have the node verify the partition that an IO manager stores, and return whether it compared a hash."""
     (partition,) = list_context_partitions(context)
     recorded = step.fetch_recorded_media_type(name, partition)

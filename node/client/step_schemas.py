@@ -473,6 +473,10 @@ class StepResponse:
     """
     stopped_inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The partitions that partners have stopped sharing, keyed by the input's fully qualified ID."""
+    restored_lists: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the filter lists that a permitted step relies on, and whose records predate a restore.
+    The step presents evidence for them, as it does for its inputs.
+    """
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
@@ -533,7 +537,7 @@ class StartRequest:
     """If the output's store supports sealing, the public key with which the output's key is encrypted."""
     inputs: list[InputEvidence] = field(default_factory=list[InputEvidence])
     """The evidence for each of the step's inputs, sent with its first start. The node refuses the start if an input
-    isn't hashed and its record has a blocking gap.
+    isn't hashed and its record has a blocking gap. Unless this list is empty, an omitted input counts as unhashed.
     """
     following: list[StartRequest] = field(default_factory=list["StartRequest"])
     """Requests for other assets, up to `FOLLOWING_STARTS_MAX`. The node handles each as if it had been sent separately,

@@ -114,6 +114,8 @@ class WriteEvidence:
     """The partitions of the asset, or of the view's sources, that the step has hashed and found to differ from their
     latest records. The node applies these to this step only.
     """
+    recomputed: list[str] = field(default_factory=list[str])
+    """If the asset depends on its own earlier partitions, those that the step writes too, and so doesn't rely on."""
 
 
 EvidenceKind: TypeAlias = Literal["hashed", "hash_on_read", "unhashed"]

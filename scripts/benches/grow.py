@@ -67,7 +67,9 @@ def run_small_step(client: NodeClient, asset: str, run: str, columns: tuple[str,
     if not response.permit:
         raise SystemExit(f"not permitted: {response.causes}")
     lifecycle = StepLifecycle(RetryingClient(client, DECISION_TIMEOUT_S), request, response)
-    lifecycle.start(response.outputs, has_read=False)
+    lifecycle.start(
+        response.outputs, input_kinds=lifecycle.classify_inputs(unread="unhashed"), has_read=False
+    )
     lifecycle.record_existing_data(
         {AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, columns)}
     )

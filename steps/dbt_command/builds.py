@@ -50,6 +50,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
         _collect_input_facts(task, step, models)
         step.start(
             list(outputs.values()),
+            input_kinds=step.classify_inputs(unread="unhashed"),
             has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
         )
     values = next((output.values for output in step.response.outputs), None)
@@ -113,7 +114,6 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
         elif BLOCKING_GAPS.isdisjoint(recorded.gaps):
             mismatched.add(recorded.asset)
     models.require_full_refresh(with_lost_rows)
-    facts.unhashed = set(inputs).difference(asset for asset, _ in step.reads)
     for name, each in evidence.items():
         facts.writes[name] = replace(
             each,

@@ -1,18 +1,30 @@
 """Builds the evidence with which a step shows its node why it may rely on the record of each input.
 
-The node decides (see `node/intents/execution/input_evidence.py`). A runner only adds what it knows to `InputFacts`.
+The node decides (see `node/intents/execution/input_evidence.py`). A runner states whether it hashes each input when it
+calls `StepLifecycle.start`, and adds whatever else it knows to `InputFacts`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, StepRequest, StepResponse
-from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, WriteEvidence
-from comity.protocol.serialization.name_escaping import AssetName
+from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, PartitionName, WriteEvidence
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.storage.interfaces import UNBOUND
+
+if TYPE_CHECKING:
+    from comity.steps.storage.store import Store
+
+ListState: TypeAlias = Literal["matches", "lost", "differs", "doubtful", "unknown"]
+"""How a stored filter list compares with its record from before a restore.
+
+The node remembers a `lost` write for all steps. `differs` stops only this step, because the data that it found may not
+be the list itself. `doubtful` and `unknown` cause a warning, but an `unknown` list is first looked up in the stores.
+"""
 
 
 @dataclass(slots=True)
@@ -20,28 +32,34 @@ class InputFacts:
     """What a runner knows about its inputs, which are named as in the step's request.
 
     Attributes:
-        unhashed: The inputs whose data the step never compares with their records. Every other input is hashed before
-            its data is used.
         is_waived: Whether the user accepts unhashed inputs whose records have gaps.
         writes: The views and lost writes that affect each input.
+        lists: What the runner has found out about the lists in `StepLifecycle.restored_lists`.
+        stores: The stores that may contain those lists, if the step has any.
     """
 
-    unhashed: Collection[str] = ()
     is_waived: bool = False
     writes: dict[str, WriteEvidence] = field(default_factory=dict[str, WriteEvidence])
+    lists: dict[str, ListState] = field(default_factory=dict[str, ListState])
+    stores: Sequence[Store] = ()
 
-    def build_evidence(self, inputs: Iterable[str], verified: Collection[str]) -> list[InputEvidence]:
-        """Return the evidence for `inputs`, of which the node has already accepted those in `verified`."""
-
-        def get_kind(name: str) -> EvidenceKind:
-            if name in self.unhashed:
-                return "unhashed"
-            return "hashed" if name in verified else "hash_on_read"
-
-        return [
-            InputEvidence(name, get_kind(name), self.is_waived, self.writes.get(name, WriteEvidence()))
-            for name in inputs
-        ]
+    def build_evidence(self, inputs: Iterable[str], kinds: Mapping[str, EvidenceKind]) -> list[InputEvidence]:
+        """Return the evidence for `inputs` and `lists`, or raise `ValueError` if `kinds` omits an input."""
+        evidence = dict[str, InputEvidence]()
+        for name in inputs:
+            if name not in kinds:
+                raise ValueError(f"The step's runner didn't state whether it hashes the input {name}.")
+            writes = self.writes.get(name, WriteEvidence())
+            evidence[escape_asset_name(name)] = InputEvidence(name, kinds[name], self.is_waived, writes)
+        for name, state in self.lists.items():
+            entry = evidence.get(name, InputEvidence(name, "hashed" if state == "matches" else "unhashed"))
+            writes = WriteEvidence(
+                entry.writes.view_sources,
+                lost_writes=[PartitionName(name)] if state == "lost" else [],
+                hash_mismatches=[PartitionName(name)] if state == "differs" else [],
+            )
+            evidence[name] = replace(entry, writes=writes)
+        return list(evidence.values())
 
 
 def check_evidence_for_older_node(

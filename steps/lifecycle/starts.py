@@ -68,7 +68,7 @@ def start_outputs(
     is_continuation: bool = False,
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
-    evidence: Sequence[InputEvidence] = (),
+    evidence: Sequence[InputEvidence],
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record that work on some outputs is starting.
 

@@ -27,6 +27,7 @@ from comity.node.client import (
 )
 from comity.node.client.column_schemas import SUPERSEDED, ColumnCopy
 from comity.node.client.step_schemas import FailureRequest
+from comity.node.client.stored_data_schemas import EvidenceKind
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
@@ -409,11 +410,17 @@ class StepLifecycle:
         return self._started_at is not None
 
     def start(
-        self, outputs: Sequence[PermittedOutput], *, has_read: bool, is_continuation: bool = False
+        self,
+        outputs: Sequence[PermittedOutput],
+        *,
+        input_kinds: Mapping[str, EvidenceKind] | None = None,
+        has_read: bool,
+        is_continuation: bool = False,
     ) -> None:
         """Have the node record that work on `outputs` is starting. The start records are on disk when this returns.
 
         Args:
+            input_kinds: Whether the step hashes each governed input, usually from `classify_inputs`.
             has_read: Whether verified inputs have already been read under the current response.
             is_continuation: Whether an earlier part of the step may already have started these outputs, as in a graph
                 of ops.
@@ -434,8 +441,11 @@ class StepLifecycle:
                     " updated code."
                 )
                 raise StepRefused(text, [exc.cause], self.response) from exc
+        if input_kinds is None:
+            input_kinds = self.classify_inputs(unread="hash_on_read")
+        self._find_restored_lists()
         governed = filter(self.should_verify_input, sorted({entry.asset for entry in self.request.inputs}))
-        evidence = self.input_facts.build_evidence(governed, {asset for asset, _ in self.reads})
+        evidence = self.input_facts.build_evidence(governed, input_kinds)
         if not self.response.checks_evidence:
             check_evidence_for_older_node(self.client, self.request, self.response, evidence)
         # Fetch the keys now, because they are provided only under a valid permit, and a long step outlasts its permit.
@@ -453,6 +463,24 @@ class StepLifecycle:
         )
         self._started_at = time.monotonic()
         self._loaded_files = LoadedFileMonitor() if self.code is not None else None
+
+    def classify_inputs(self, *, unread: EvidenceKind) -> dict[str, EvidenceKind]:
+        """Map the inputs that `read_input` has verified to `hashed`, and all other inputs to `unread`."""
+        verified = {asset for asset, _ in self.reads}
+        return {spec.asset: "hashed" if spec.asset in verified else unread for spec in self.request.inputs}
+
+    @property
+    def restored_lists(self) -> list[str]:
+        """The names of the filter lists that the step relies on, and whose records predate a restore of the node."""
+        return [AssetName.from_id(asset).path for asset in self.response.restored_lists]
+
+    def _find_restored_lists(self) -> None:
+        facts = self.input_facts
+        for name in self.restored_lists:
+            if facts.lists.get(name, "unknown") == "unknown":
+                from comity.steps.lifecycle.restored_lists import find_list_in_stores
+
+                facts.lists[name] = find_list_in_stores(self.client, self.response, name, facts.stores)
 
     def get_started_output(self, output: PermittedOutput) -> StartedOutput:
         """Return the started state of an output, or raise `StepRefused` if its start was never recorded."""
@@ -583,6 +611,8 @@ class StepLifecycle:
                 has_read=True,
                 exchange_copy_assets=self.exchange_copy_assets,
                 sealing=(self.sealable_assets, self.keyring),
+                # The node checked the inputs at the first start, and the step has since read them.
+                evidence=(),
             )
         except StepError as error:
             self._rejected_second_decision = error.answer

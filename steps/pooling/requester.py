@@ -71,7 +71,7 @@ from comity.steps.tables.formats import as_sentence
 if TYPE_CHECKING:
     import pandas as pd
 
-    from comity.steps.python_api.assets import StoreOrPath
+    from comity.steps.lifecycle.default_store import StoreOrPath
     from comity.steps.storage.store import Store
 
 SITE_WORK_S_MAX: Final = 3_600.0
@@ -245,7 +245,8 @@ def _to_dataframe(table: Any) -> Any:
 def resolve_result_asset(asset: str, store: StoreOrPath | None) -> tuple[AssetPartition, Store] | None:
     if not asset:
         return None
-    from comity.steps.python_api.assets import Asset, resolve_store_option
+    from comity.steps.lifecycle.default_store import resolve_store_option
+    from comity.steps.python_api.assets import Asset
 
     return Asset(asset).slot, resolve_store_option(store)
 
@@ -525,7 +526,8 @@ def _begin_step(
         if options.table is not None:
             with translate_store_errors(WriteRefused, f"{options.table[0].name} was not written", response):
                 lifecycle.require_writable_store(options.table[1], [options.table[0]])
-        lifecycle.start(lifecycle.require_all_outputs_permitted(), has_read=True)
+        input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
+        lifecycle.start(lifecycle.require_all_outputs_permitted(), input_kinds=input_kinds, has_read=True)
     return lifecycle
 
 

@@ -46,6 +46,7 @@ from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, ORCHESTRATOR, SITE_RESPONSE_MEDIA_TYPE
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.steps.agent_queries import extracts
+from comity.steps.agent_queries.restored_lists import compare_restored_lists
 from comity.steps.agent_queries.runner import Runner, main
 from comity.steps.enforcement.column_names import fold_case, match_known_names
 from comity.steps.lifecycle import permit_requests
@@ -328,7 +329,13 @@ class SiteRunner(Runner):
                 lifecycle, lifecycle.require_permitted_output(asset, ""), applied_obligations
             )
         if lifecycle.has_permit:
-            lifecycle.start(lifecycle.require_all_outputs_permitted(), has_read=True)
+            if lifecycle.restored_lists:
+                with self._open_sources(
+                    str(Path(data.form.file).parent) if data.form.file else ""
+                ) as sources:
+                    compare_restored_lists(lifecycle, sources)
+            input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
+            lifecycle.start(lifecycle.require_all_outputs_permitted(), input_kinds=input_kinds, has_read=True)
         return lifecycle
 
     def _list_offered_columns(self, data: OfferedData) -> list[str]:
@@ -380,10 +387,9 @@ class SiteRunner(Runner):
     ) -> bool:
         if cached.cache_key != cache_key:
             return False
-        return all(
-            self._client.verify_input(replace(read, intent=lifecycle.response.intent)).admitted
-            for read in cached.reads
-        )
+        intent = lifecycle.response.intent
+        responses = (self._client.verify_input(replace(read, intent=intent)) for read in cached.reads)
+        return all(response.admitted and response.bound for response in responses)
 
     def _load_extract(
         self, lifecycle: StepLifecycle, data: OfferedData, permitted: PermittedOutput | None, cache_key: bytes

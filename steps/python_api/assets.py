@@ -1,38 +1,23 @@
-"""Defines `comity.Asset`, which declares and validates an input or output of `comity.step`, and resolves its store.
-
-The default store comes from `COMITY_STORE`.
-"""
+"""Defines `comity.Asset`, which declares and validates an input or output of `comity.step`, and resolves its store."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Literal
 
 from comity.node.client import ColumnAnnotationSpec
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.column_names import find_matching_columns
 from comity.steps.engines.table import Table
+from comity.steps.lifecycle.default_store import StoreOrPath, resolve_store_option
 from comity.steps.node_access.asset_names import explain_invalid_asset_name
-from comity.steps.node_access.preview_selection import require_nonempty_if_set
 from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.files.named_file import NamedFileStore
-from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS
-
-STORE_VARIABLE: Final = "COMITY_STORE"
-"""Environment variable: the store that `comity.step` uses. Defaults to `data` in the working directory."""
-DEFAULT_STORE: Final = "data"
-"""The directory for tables, relative to the working directory, if neither the step nor `COMITY_STORE` specifies a
-store.
-"""
-_DUCKDB_SUFFIXES: Final = (".duckdb", ".ddb", ".db")
-
-StoreOrPath: TypeAlias = Store | Path | str
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,27 +203,6 @@ def parse_assets(entries: Iterable[Asset | str] | Asset | str, option: str) -> l
             raise ConfigError(f"`{option}` lists {asset.slot.describe()} more than once.")
         assets[asset.slot] = asset
     return list(assets.values())
-
-
-def resolve_store_option(store: StoreOrPath | None) -> Store:
-    """Return the store for a `store` argument, falling back to `COMITY_STORE` and then to the `data` directory.
-
-    A path refers to a DuckDB database if it has a database suffix, and otherwise to a directory of files.
-
-    Raises:
-        `ConfigError`: if the value is not a path on this machine.
-    """
-    if isinstance(store, Store):
-        return store
-    if store is None:
-        require_nonempty_if_set(os.environ, STORE_VARIABLE, f"to use the default directory {DEFAULT_STORE}")
-        store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
-    path = Path(parse_local_path("store", store))
-    if path.suffix.lower() not in _DUCKDB_SUFFIXES:
-        return Files(path)
-    from comity.steps.storage.duckdb.store import DuckDB
-
-    return DuckDB(path)
 
 
 def require_string_list(description: str, values: Iterable[object]) -> None:

@@ -15,6 +15,7 @@ from comity.node.client import CodedReason, NodeError
 from comity.node.client.local_node import EXTERNAL_DOMAIN, LOCAL_ENVIRONMENT, LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
+from comity.steps.lifecycle.default_store import DEFAULT_STORE, StoreOrPath, resolve_store_option
 from comity.steps.lifecycle.errors import WriteRefused, build_input_missing_error, build_node_access_error
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -22,7 +23,7 @@ from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.asset_names import is_own_asset
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_location import NodeLocation
-from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, resolve_store_option
+from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files

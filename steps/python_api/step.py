@@ -32,6 +32,7 @@ from comity.steps.evidence.caller import attach_step_source, measure_running_cod
 from comity.steps.evidence.direct_writes import find_direct_writes_in_block
 from comity.steps.evidence.measurement import NOTEBOOK_CELLS, CodeMeasurement, measure_context
 from comity.steps.lifecycle import permit_requests
+from comity.steps.lifecycle.default_store import StoreOrPath, resolve_store_option
 from comity.steps.lifecycle.errors import (
     ReadRefused,
     StepError,
@@ -43,6 +44,7 @@ from comity.steps.lifecycle.errors import (
     translate_store_errors,
 )
 from comity.steps.lifecycle.exports import report_audit_mode_output
+from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
@@ -58,7 +60,7 @@ from comity.steps.node_access.launch_tickets import (
 )
 from comity.steps.node_access.node_location import NodeLocation, create_node_client, resolve_project_node
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.python_api.assets import Asset, StoreOrPath, parse_assets, require_string_list
+from comity.steps.python_api.assets import Asset, parse_assets, require_string_list
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.python_api.locations import PartnerNodeLocation, resolve_locations
 from comity.steps.storage.exchange.partner_copies import (
@@ -69,6 +71,7 @@ from comity.steps.storage.exchange.partner_copies import (
 from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion
+from comity.steps.storage.store import Store
 from comity.steps.tables.data_frames import PANDAS, RequestedTableType, disable_disk_spill
 from comity.steps.tables.formats import as_sentence, is_spark_frame_class
 from comity.steps.tables.table_inspection import find_column_names
@@ -189,9 +192,18 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
         together=True,
     )
     request, code = attach_step_source(attach_authorization(request, credential, ticket, node), code, caller)
-    return _run_governed_block(
-        request, code, node, wait_max_s, input_locations, output_locations, is_waived=unbound_reads == "allow"
-    )
+    stores = _list_stores(store, [*input_locations, *output_locations])
+    facts = InputFacts(is_waived=unbound_reads == "allow", stores=stores)
+    return _run_governed_block(request, code, node, wait_max_s, input_locations, output_locations, facts)
+
+
+def _list_stores(default: StoreOrPath | None, locations: Sequence[AssetLocation]) -> list[Store]:
+    """List the stores of a step that may contain other assets too, such as a filter list."""
+    stores = [resolve_store_option(default)]
+    for store in (location.store for location in locations):
+        if store is not None and not isinstance(store, NamedFileStore) and store not in stores:
+            stores.append(store)
+    return stores
 
 
 class Step:
@@ -533,14 +545,13 @@ def _run_governed_block(
     wait_max_s: float,
     inputs: Sequence[AssetLocation],
     outputs: Sequence[AssetLocation],
-    *,
-    is_waived: bool,
+    facts: InputFacts,
 ) -> Generator[Step]:
     """Run a `with` block as a governed step: get a permit, yield the `Step`, and then commit its outputs."""
     # Frame 2 contains the `with` statement, and frame 1 belongs to contextlib.
     scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs])
-    lifecycle.input_facts.is_waived = is_waived
+    lifecycle.input_facts = facts
     block = Step(lifecycle, inputs, outputs)
     try:
         block._prefetch_partner_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
@@ -557,7 +568,9 @@ def _run_governed_block(
                 location.require_writable(lifecycle)
         block._verify_engine_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
-            lifecycle.start(permitted, has_read=bool(lifecycle.reads))
+            # `Step.read` hashes the other inputs, and `Step._commit` hashes any that the block didn't read.
+            input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
+            lifecycle.start(permitted, input_kinds=input_kinds, has_read=bool(lifecycle.reads))
             for location in outputs:
                 with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
                     location.begin_output(lifecycle)

@@ -210,7 +210,8 @@ class _Adoption:
                 self.skip(selected, str(exc))
         if not contents:
             return
-        lifecycle.start([_require_permitted(lifecycle, selected) for selected in contents], has_read=True)
+        outputs = [_require_permitted(lifecycle, selected) for selected in contents]
+        lifecycle.start(outputs, input_kinds={}, has_read=True)
         by_asset = defaultdict[SelectedAsset, dict[SelectedPartition, MeasuredVersion]](dict)
         for selected, content in contents.items():
             try:

@@ -25,8 +25,9 @@ from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps, remember_lost_writes
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
+from comity.node.derived_state.restored_lists import may_have_lost_write
 from comity.node.derived_state.versions import find_original_version, is_adopted
-from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
+from comity.node.intents.drafting.filter_lists import find_filter_list_obligations, is_filter_list
 
 _STANDARD_CLASSES: Final = frozenset({"internal", UNREVIEWED, OUTGOING})
 """The asset classes that only tell exports from other assets, and so say nothing about downstream data."""
@@ -87,7 +88,14 @@ class AdoptionPlanner:
             is_match = _has_same_content(candidate, replaced)
             has_same_rows = is_match or candidate.is_compacted
             gaps = find_record_gaps(*replaced.records[0], known, only_blocking=has_same_rows)
-            if not replaced.objections and _is_current(candidate, replaced, gaps, is_match=is_match):
+            # Only a new record tells the node that a filter list from before a restore is still the latest.
+            is_restored_list = (
+                candidate.has_subject
+                and may_have_lost_write(*replaced.records[0])
+                and is_filter_list(core, asset)
+            )
+            is_valid = not replaced.objections and not is_restored_list
+            if is_valid and _is_current(candidate, replaced, gaps, is_match=is_match):
                 return _CURRENT
             reason = _explain_kept_objection(candidate, replaced, has_same_rows=has_same_rows)
             if not reason and not has_same_rows:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache
+from itertools import chain
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
 from comity.attestation.policy.count_lint import list_rule_obligations
@@ -107,6 +108,16 @@ def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obl
         for obligation, parsed_rule in demands
         if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), parsed_rule.policy)
     ]
+
+
+def is_filter_list(core: CoalitionCore, asset: str) -> bool:
+    """Check whether a policy in any of the node's coalitions filters rows with an asset, which is given by its ID."""
+    for coalition in core.coalitions:
+        for bundle in coalition.policies:
+            demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
+            if asset in get_filter_list_ids(core, (obligation for obligation, _ in demands)):
+                return True
+    return False
 
 
 @lru_cache(maxsize=16)

@@ -1,13 +1,15 @@
 """Decides whether a step may rely on the records of its inputs, given the evidence that it presents for each one.
 
 A step may rely on a record if a hash matched, the record has no blocking gap, or the user waived the check. A waiver
-never applies to the input of an export. Filter lists are checked in `node/derived_state/filter_lists.py`, where neither
-a hash nor a waiver helps, because the node applies the list from its own index.
+never applies to the input of an export. Neither a hash nor a waiver makes up for a blocking gap in a filter list,
+because the node applies the list from its own index. If the node already knows of that gap, it refuses the step
+earlier, in `node/derived_state/filter_lists.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
@@ -25,12 +27,29 @@ from comity.node.derived_state.record_gaps import (
     list_view_sources,
     remember_lost_writes,
 )
+from comity.node.derived_state.restored_lists import find_restored_lists
 from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.intents.drafting.filter_lists import is_filter_list
 
 GAP_CAUSE: Final = "content_changed"
+
+
+class WaiverRule:
+    """Decides which inputs of a step a waiver applies to. A reader without an intent can't waive anything."""
+
+    def __init__(self, core: CoalitionCore, intent: bytes) -> None:
+        self._core = core
+        self._intent = intent
+
+    def is_waived(self, asset: str, *, is_requested: bool) -> bool:
+        return is_requested and bool(self._intent) and asset not in self._export_inputs
+
+    @cached_property
+    def _export_inputs(self) -> set[str]:
+        return _list_export_inputs(list_step_permits(self._core, self._intent))
 
 
 def require_reliable_inputs(
@@ -38,28 +57,36 @@ def require_reliable_inputs(
 ) -> list[str]:
     """Refuse a step that would rely on a record with a blocking gap, and return warnings about its other gaps.
 
-    An input for which the step presents nothing, such as a filter list that the node added, isn't checked here.
+    An input for which the step presents nothing counts as unhashed, unless it is a filter list. The node adds those to
+    a step's inputs, and the step doesn't read them.
 
     Raises:
-        `RequestRefusedError`: `content_changed`, or `input_without_lineage` for the upload of an outdated export.
+        `RequestRefusedError`: `content_changed`, or `input_without_lineage` for an outdated filter list or the upload
+            of an outdated export.
     """
     permits = list_step_permits(core, intent)
+    inputs = list(_iter_inputs(permits))
     by_asset = {resolve_asset_id(core, entry.asset): entry for entry in evidence}
+    for asset in {version.body.asset for _, version, _ in inputs} - by_asset.keys():
+        if not is_filter_list(core, asset):
+            by_asset[asset] = InputEvidence(asset, "unhashed")
     known = {asset: KnownWrites.from_evidence(core, entry.writes) for asset, entry in by_asset.items()}
     outputs = {group.asset for permit in permits for group in permit.intent.body.classes}
-    is_waived = any(entry.is_waived for entry in evidence)
-    export_inputs = list_export_inputs(permits) if is_waived else set[str]()
-    blocking, warnings = dict[str, RecordGap](), dict[str, str]()
-    for coalition, version, own_intent in _iter_inputs(permits):
+    waiver = WaiverRule(core, intent)
+    blocking = dict[str, RecordGap]()
+    warnings = _check_restored_lists(permits, [(each, version) for each, version, _ in inputs], by_asset)
+    for coalition, version, own_intent in inputs:
         asset = version.body.asset
         entry = by_asset.get(asset)
-        if entry is not None and known[asset].lost_writes:
+        if entry is None or version.body.partition in entry.writes.recomputed:
+            continue
+        if known[asset].lost_writes:
             _remember_lost_inputs(coalition, version, known[asset], permits[0].intent.header.realm)
-        if entry is None or asset in blocking or (entry.is_waived and asset not in export_inputs):
+        if asset in blocking or waiver.is_waived(asset, is_requested=entry.is_waived):
             continue
         if rewritten := list_view_sources(coalition, version, known[asset]) & outputs:
             raise _build_rewritten_source_error(core, asset, min(rewritten))
-        if entry.kind != "unhashed" and version.body.content.bound_by != "nothing":
+        if _is_hashed(entry, version):
             continue
         only_blocking = asset in warnings or entry.is_waived
         gaps = find_record_gaps(
@@ -72,6 +99,34 @@ def require_reliable_inputs(
     if blocking:
         raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
     return [*warnings.values(), *_check_outdated_exports(core, permits, by_asset.keys() - outputs)]
+
+
+def _is_hashed(entry: InputEvidence, version: Version) -> bool:
+    return entry.kind != "unhashed" and version.body.content.bound_by != "nothing"
+
+
+def _check_restored_lists(
+    permits: Sequence[CoalitionPermit],
+    inputs: Sequence[tuple[CoalitionCore, Version]],
+    evidence: Mapping[str, InputEvidence],
+) -> dict[str, str]:
+    """Refuse a step if a restore lost a write to one of its filter lists, and warn about each list it hasn't hashed."""
+    warnings = dict[str, str]()
+    for asset, (core, version) in find_restored_lists(permits, inputs).items():
+        entry = evidence.get(asset, InputEvidence(asset, "unhashed"))
+        known = KnownWrites.from_evidence(core, entry.writes)
+        _remember_lost_inputs(core, version, known, permits[0].intent.header.realm)
+        gaps = find_record_gaps(core, version, known)
+        name = format_local_asset_name(core, asset)
+        if gaps[0].is_blocking:
+            message = f"The node's version of the list {name} is out of date: {gaps[0].message}"
+            raise RequestRefusedError("input_without_lineage", message, 409, gaps[0].advice)
+        if not _is_hashed(entry, version):
+            gap = next(gap for gap in gaps if gap.kind == "restore")
+            warnings[asset] = (
+                f"The list {name} may be out of date, and this step can't verify it. {gap.message} {gap.advice}"
+            )
+    return warnings
 
 
 def _check_outdated_exports(
@@ -121,7 +176,7 @@ def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWri
     remember_lost_writes(core, KnownWrites(lost_writes=frozenset(lost)), realm)
 
 
-def list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
+def _list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
     """Return the input assets from which a step derives an export, directly or through its other outputs."""
     assets = set[str]()
     for core, intent, permit in permits:

@@ -17,7 +17,7 @@ from comity.node.access_checks.authorization import (
     authorize_access,
     iter_unmet_conditions,
 )
-from comity.node.access_checks.request import AccessRequest, list_step_permits
+from comity.node.access_checks.request import AccessRequest
 from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
 from comity.node.client.step_schemas import (
     UNKNOWN_RECORDS_MAX,
@@ -41,7 +41,7 @@ from comity.node.derived_state.versions import (
     is_adopted,
     is_derived,
 )
-from comity.node.intents.execution.input_evidence import GAP_CAUSE, format_gap_refusal, list_export_inputs
+from comity.node.intents.execution.input_evidence import GAP_CAUSE, WaiverRule, format_gap_refusal
 from comity.node.intents.execution.sidecars import build_sidecar, import_sidecar
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
@@ -124,10 +124,9 @@ def _apply_gaps(
     )
     if not gaps or not response.admitted or response.bound:
         return response
-    if request.is_waived and request.intent:
-        permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
-        if version.body.asset not in list_export_inputs(permits):
-            return response
+    intent = parse_hex_id(request.intent, "intent") if request.intent else b""
+    if WaiverRule(core, intent).is_waived(version.body.asset, is_requested=request.is_waived):
+        return response
     message = format_clause(format_gap_refusal(gaps[0], is_waived=request.is_waived), gaps[0].advice)
     cause = CodedReason(GAP_CAUSE, {"asset": version.body.asset}, message=message)
     return replace(

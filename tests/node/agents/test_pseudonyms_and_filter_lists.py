@@ -73,7 +73,7 @@ def made(
     client = RetryingClient(member.bridge, 0.0, notify=say)
     answer = client.submit_step(form)
     course = StepLifecycle(client, form, answer)
-    course.start(answer.outputs, has_read=False)
+    course.start(answer.outputs, input_kinds=course.classify_inputs(unread="unhashed"), has_read=False)
     store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
     tables = {AssetPartition(tuple(asset.split("/"))): pa.table(columns)}
     with closing(StagedOutput(course, store, tables, lambda _: DeclaredColumns(subject=subject))) as output:
@@ -328,12 +328,16 @@ def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pyte
             [clinic.build_step_request(f"hidden/{name}") for name in "ab"],
         )
         begun, late = map(client.submit_step, forms)
-        start_outputs(client, forms[0], begun, begun.outputs, has_read=False)
+        start_outputs(client, forms[0], begun, begun.outputs, has_read=False, evidence=())
         ShiftedClock(monkeypatch).second = late.expires + 1 - int(time.time())
         assert fetch_permit_values(client, begun.intent).keys
         with pytest.raises(NodeError, match="has expired"):
             fetch_permit_values(client, late.intent)
-        assert start_outputs(client, forms[1], late, late.outputs, has_read=False)[0].outputs[0].values.keys
+        assert (
+            start_outputs(client, forms[1], late, late.outputs, has_read=False, evidence=())[0]
+            .outputs[0]
+            .values.keys
+        )
 
 
 def test_rejects_pseudonyms_from_other_key_mixed_with_raw_values() -> None:

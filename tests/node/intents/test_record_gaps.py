@@ -9,12 +9,14 @@ import pytest
 
 import comity
 from agents import CredentialHolder, create_query_member, write_asset_version
+from comity.dagster_bridge import govern
 from comity.node.client import NodeClient, NodeError, StartRequest
 from comity.node.client.stored_data_schemas import InputEvidence, PartitionName, WriteEvidence
+from comity.steps.lifecycle.input_evidence import InputFacts
 from dagster_runs import get_step_failure
 from exec_runs import ExecWorkspace
 from study_coalitions import NORTH, back_up_node, build_policy_toml, restore_node, run_study_harness
-from warehouse_clinic import materialize_governed, open_step
+from warehouse_clinic import CODE, materialize_governed, open_step
 
 pytestmark = pytest.mark.slow
 POLICY = build_policy_toml(
@@ -168,6 +170,72 @@ def test_step_can_report_lost_writes_only_for_its_own_inputs(harness, node):
     with pytest.raises(NodeError, match="after the node's backup"):
         report("base", "base")
     assert not warehouse.can_read("base")
+
+
+def test_omitted_input_counts_as_unhashed_unless_the_client_sends_no_evidence(node):
+    def start(*evidence):
+        intent = node.step("report", "base", "other").intent
+        node.bridge.start_output(StartRequest(intent, "report", inputs=list(evidence)))
+
+    for name in ("base", "other"):
+        Warehouse(node).create("table", name)
+    toggle_audit_mode(node, "base")
+    with pytest.raises(NodeError) as raised:
+        start(InputEvidence("other", "unhashed"))
+    assert raised.value.code == "content_changed"
+    start()
+
+
+def test_runner_must_state_the_kind_of_every_input():
+    with pytest.raises(ValueError, match="other"):
+        InputFacts().build_evidence(["base", "other"], {"base": "hashed"})
+
+
+def test_earlier_partition_in_deps_counts_as_unhashed(node):
+    days = dg.DailyPartitionsDefinition("2020-01-01", end_date="2020-01-03")
+    previous = dg.AssetDep("totals", partition_mapping=dg.TimeWindowPartitionMapping(-1, -1))
+
+    def run(first, last=None, **options):
+        @dg.asset(partitions_def=days, deps=[previous])
+        def totals() -> None: ...
+
+        govern(dg.Definitions([totals]), home=node.home, code_root=CODE, purpose="study", **options)
+        tags = {
+            "dagster/asset_partition_range_start": f"2020-01-0{first}",
+            "dagster/asset_partition_range_end": f"2020-01-0{last or first}",
+        }
+        return dg.materialize([totals], tags=tags, raise_on_error=False)
+
+    assert run(1).success
+    (materialization,) = run(2).asset_materializations_for_node("totals")
+    assert materialization.metadata["comity/inputs_not_bound"].value == ["totals"]
+    assert not run(2, unbound_reads="refuse").success
+    toggle_audit_mode(node, "totals")
+    assert get_step_failure(run(2), "totals")[1]["comity/causes"][0]["code"] == "content_changed"
+    assert run(1, 2).success
+
+
+def test_input_that_a_later_op_of_a_graph_loads_counts_as_hashed(node, tmp_path):
+    @dg.asset
+    def base():
+        return ROWS
+
+    @dg.op
+    def create_rows():
+        return ROWS
+
+    @dg.op
+    def copy_rows(rows, base):
+        return rows
+
+    @dg.graph_asset
+    def loading(base):
+        return copy_rows(create_rows(), base)
+
+    resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(tmp_path / "storage"))}
+    assert materialize_governed(node, [base], resources=resources).success
+    toggle_audit_mode(node, "base")
+    assert materialize_governed(node, [base, loading], select="loading", resources=resources).success
 
 
 def test_exec_refuses_an_unhashed_input_after_audit_mode(node, tmp_path):

@@ -70,7 +70,11 @@ class Step:
         self.store = Files(member.home / ("../previews" if changes else "data"), versions=0)
 
     def start(self) -> Step:
-        self.lifecycle.start(self.lifecycle.response.outputs, has_read=False)
+        self.lifecycle.start(
+            self.lifecycle.response.outputs,
+            input_kinds=self.lifecycle.classify_inputs(unread="unhashed"),
+            has_read=False,
+        )
         return self
 
     def write(self, numbers: Iterable[int] = range(200), subject: str = "") -> bool:
@@ -271,7 +275,11 @@ def test_suspect_export_is_tracked_per_partition(here: StudyHarness) -> None:
         request = clinic.build_step_request(outputs)
         client = RetryingClient(clinic.bridge, 0.0)
         lifecycle = StepLifecycle(client, request, client.submit_step(request))
-        lifecycle.start(lifecycle.response.outputs, has_read=False)
+        lifecycle.start(
+            lifecycle.response.outputs,
+            input_kinds=lifecycle.classify_inputs(unread="unhashed"),
+            has_read=False,
+        )
         tables = {AssetPartition(("released",), key): pa.table({"patient_id": ["zq-east-1"]}) for key in keys}
         store = Files(clinic.home / "../data", versions=0)
         with closing(StagedOutput(lifecycle, store, tables, lambda _: DeclaredColumns())) as output:

@@ -5,9 +5,11 @@ from dataclasses import replace
 from functools import partial
 
 import dagster as dg
+import pandas as pd
 import pytest
 from structlog.testing import capture_logs
 
+import comity
 from agents import create_agent, create_officer
 from comity.dagster_bridge import govern
 from comity.node.intents.execution import relation_builds
@@ -28,6 +30,7 @@ from study_coalitions import (
     create_approver,
     restore_node,
 )
+from warehouse_clinic import open_step
 
 pytestmark = [
     pytest.mark.slow,
@@ -304,6 +307,27 @@ def test_outage_builds_nothing_and_hashes_reveal_what_a_restore_lost(shop):
     assert refused.report["models"]["mart"]["causes"] == ["content_changed"]
     shop.dbt("run").expect(1, repeat_buyers="success", mart="success", history="error", reader="skipped")
     shop.dbt("run", "--full-refresh").expect(0, history="success", reader="success")
+
+
+def test_model_is_not_filtered_with_a_list_that_a_restore_reverted(shop):
+    def write_list(*ids):
+        optouts = comity.Asset("optouts", subject="id")
+        with open_step(shop.node, outputs=[optouts], store=shop.folder / "data") as step:
+            step.write("optouts", pd.DataFrame({"id": list(ids)}))
+
+    filtered = 'internal\nwithout_listed = { id = "optouts" }'
+    shop.start(policy=build_policy_toml({"*/mailing": filtered, "*/**": "internal"}))
+    shop.write(mailing="select unnest([1, 2, 3]) as id")
+    write_list(1)
+    backup = back_up_node(shop.node)
+    write_list(1, 2)
+    restore_node(shop.harness, shop.node, backup)
+    shop.node.comity("node", "restore", "--confirm")
+    refused = shop.dbt("--json", "run", "-s", "mailing").expect(1)
+    assert refused.report["models"]["mailing"]["causes"] == ["input_without_lineage"]
+    write_list(1, 2)
+    shop.dbt("run", "-s", "mailing").expect(0, mailing="success")
+    assert shop.query("select id from mailing") == [(3,)]
 
 
 def test_agents_code_needs_review_and_every_coalitions_rules_apply(shop):

@@ -1,0 +1,96 @@
+"""Tests how scripts, commands, and agents treat a filter list whose record predates a restore."""
+
+import shutil
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import create_query_member
+from exec_runs import ExecWorkspace
+from study_coalitions import back_up_node, build_policy_toml, restore_node, run_study_harness
+from warehouse_clinic import open_step
+
+pytestmark = pytest.mark.slow
+FILTERED = 'internal\nwithout_listed = { id = "optouts" }'
+POLICY = build_policy_toml({"*/filtered": FILTERED, "*/**": "internal"})
+AGENT_RULE = """
+@id("agents") @mode("restrict") @reason("values") @obliges("without_listed(column=id, list=optouts)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"internal")
+when { resource.name like "*/_extracts/*" };
+"""
+OPTOUTS = comity.Asset("optouts", subject="id")
+OUTDATED = "input_without_lineage"
+
+
+@pytest.fixture
+def harness():
+    with run_study_harness() as harness:
+        yield harness
+
+
+@pytest.fixture
+def node(harness, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    node = create_query_member(harness, agents_data=(str(tmp_path / "data"),))
+    harness.create_coalition("home", [node], POLICY, AGENT_RULE)
+    return node
+
+
+def write(node, asset, *ids, **options):
+    with open_step(node, outputs=[asset], **options) as step:
+        step.write(getattr(asset, "name", asset), pd.DataFrame({"id": list(ids)}))
+    return step.versions[0].rows
+
+
+def restore(harness, node, backup):
+    restore_node(harness, node, backup)
+    node.comity("node", "restore", "--confirm")
+
+
+def lose_opt_out(harness, node, **options):
+    write(node, OPTOUTS, 1, **options)
+    backup = back_up_node(node)
+    write(node, OPTOUTS, 1, 2, **options)
+    restore(harness, node, backup)
+
+
+@pytest.mark.parametrize("store", [None, "other", "other.duckdb"])
+def test_script_is_stopped_until_the_list_is_written_again(harness, node, tmp_path, caplog, store):
+    options = {"store": store and tmp_path / store}
+    lose_opt_out(harness, node, **options)
+    # The node remembers the lost write for a step that can't find the list.
+    for step_store in (options["store"], tmp_path / "empty"):
+        with pytest.raises(comity.StepError) as raised:
+            write(node, "filtered", 1, 2, 3, store=step_store, unbound_reads="allow")
+        assert raised.value.codes == [OUTDATED]
+    assert write(node, "unfiltered", 1, 2, 3, **options) == 3
+    write(node, OPTOUTS, 1, 2, **options)
+    assert write(node, "filtered", 1, 2, 3, **options) == 1
+    assert "restore" not in caplog.text
+
+
+def test_unchanged_list_warns_only_a_script_that_cannot_verify_it(harness, node, tmp_path, caplog):
+    write(node, OPTOUTS, 9)
+    shutil.copytree(tmp_path / "data", tmp_path / "old")
+    write(node, OPTOUTS, 1)
+    restore(harness, node, back_up_node(node))
+    assert write(node, "filtered", 1, 2) == 1
+    assert "comity adopt optouts" not in caplog.text
+    for store in ("empty", "old"):
+        caplog.clear()
+        assert write(node, "filtered", 1, 2, store=tmp_path / store) == 1
+        assert "comity adopt optouts" in caplog.text
+
+
+def test_exec_finds_the_list_in_the_default_store(harness, node, tmp_path, monkeypatch):
+    workspace = ExecWorkspace(tmp_path / "work", node.home)
+    intent = workspace.intent.read_text().replace("survival_study", "study")
+    head, _, rest = intent.partition("[inputs.patients]")
+    output = rest[rest.index("[outputs") :].replace('asset = "released"', 'asset = "filtered"')
+    workspace.intent.write_text(f'{head}{output}columns = ["id"]\n')
+    lose_opt_out(harness, node, store=workspace.folder / "data")
+    monkeypatch.chdir(workspace.folder)
+    result = workspace.run("--json")
+    assert OUTDATED in result.output + result.errors, result
+    assert not workspace.released.exists()
