@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import comity
-from comity.node.client import MaterializationRequest, NodeError, StartRequest
+from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.share_client import list_shares
 from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
@@ -23,8 +24,17 @@ from comity.node.store import state_rows
 from comity.node.store.queries import Store
 from comity.protocol.errors import StoreError
 from direct_uploads import EXPORT, GOOD, DirectWrite, get_error_code, to_parquet
+from organizations import CONTEXT, DIGEST
 from shared_study import SharedStudy
-from study_coalitions import INSTITUTE, NORTH, build_policy_toml, run_study_harness, wait_until_truthy
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    build_policy_toml,
+    run_study_harness,
+    wait_until_truthy,
+)
+from web_ui_actions import enable_web_ui
+from web_ui_session import WebUiSession
 
 pytestmark = pytest.mark.slow_file
 
@@ -40,6 +50,7 @@ def study():
     with run_study_harness(expected=("coalition_out", "store_failed")) as here:
         north = here.member(NORTH)
         institute = here.member(INSTITUTE)
+        enable_web_ui(NodeDirectory(north.home))
         here.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
         policy = build_policy_toml({"*/released": EXPORT} | {f"*/{name}": "open" for name in OPEN_ASSETS})
         here.create_coalition("study", [north, institute], policy)
@@ -143,17 +154,34 @@ def test_only_work_that_needs_the_state_is_refused_while_its_store_is_damaged(st
         assert get_error_code(north.step, "released") == UNAVAILABLE
         assert offline_file.read_bytes() == before
 
-        north.make("shop_file")
-        north.make("shop_report", "shop_file")
+        study.release(GOOD, "shop_file")
+        with comity.step(
+            inputs=["shop_file"], outputs=["shop_report"], **study.build_step_options(north)
+        ) as step:
+            step.write("shop_report", step.read("shop_file"))
         # A dbt step that was already running can still record its result.
         build_model(north, "shop_orders", "orders")
 
+        steps = [LaunchStepSpec(name, [OutputSpec(name)]) for name in ("one", "shop_file")]
+        launch = LaunchRequest(
+            "dagster", "run", "job", DIGEST, steps, purpose="study", context=CONTEXT, holds=True
+        )
+        north.bridge.submit_launch(launch)
+        assert north.bridge.list_held_runs() == ["run"]
+
+        with WebUiSession(north.comity("page")["link"]) as session:
+            for route in ("overview", "waiting", "decided"):
+                session.get(route)
+            for name in ("shop_view", "released"):
+                for route in ("why", "lineage", "uses"):
+                    session.get(route, name=name)
         assert north.comity("why", "shop_view", status=None)["gaps"]
         assert north.comity("why", "released", status=None)["generation"] == 1
         assert list_shares(north.reader("study"))[0].missing
         assert "can't share files" in north.comity("node", "status")["unavailable"]["first"]
         assert "can't share files" in str(north.comity("node", "doctor", status=None))
     assert_state_is_enforced(study, ["orders", "people"])
+    assert north.bridge.list_held_runs() == ["run"]
 
 
 @pytest.mark.parametrize("name", ["coalition.toml", "reach.json"])
