@@ -27,6 +27,8 @@ import trio
 from agents import CredentialHolder
 from comity import step
 from comity.node.client import NodeError, OutputSpec, StepRequest
+from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.stored_data_client import fetch_relations
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import list_control_records
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -35,6 +37,7 @@ from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import ComityError, StoreError
 from comity.protocol.sealing import MAGIC
+from comity.steps.dbt.offline_relations import look_up_relations
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir, run_connected_nodes
 from older_stores import execute_sql, find_non_feed_cursor_rows
@@ -42,6 +45,8 @@ from organizations import DIGEST
 from released_pipeline import Pipeline, post
 from study_coalitions import StudyMember, run_study_harness, wait_until_truthy
 from waiting import PollTimer
+from web_ui_actions import enable_web_ui
+from web_ui_session import WebUiSession
 from workload_issuer import run_workload_issuer
 
 pytestmark = [
@@ -50,6 +55,7 @@ pytestmark = [
 ]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
 SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
+EIGHTH = "50a9b657"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -636,6 +642,53 @@ def check_trusted_workload(study: Study, clinic: StudyMember) -> None:
     assert raised.value.code == "outside_of_token"
 
 
+@pytest.mark.parametrize("study", [EIGHTH], indirect=True)
+def test_checked_shares_inspections_and_blocked_steps_survive_the_upgrade(study: Study) -> None:
+    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 8
+    members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
+    enable_web_ui(NodeDirectory(members[0].home))
+    with run_study_harness() as here:
+        for member in members:
+            here.start(member)
+        for member in members:
+            here.wait_until_connected(member, "study")
+        look_again(study)
+        # The clinic requires the full check, so it serves this file only if it remembers having checked it.
+        institute = Pipeline(study.folder / "definitions.py", study.folder, "institute")
+        assert institute.run("survival").success
+        assert institute.names["READ"] == study.made["tables"]["fetched"]
+        assert "not_inspected" not in list_warning_codes(study, "ward_export")
+        with WebUiSession(members[0].comity("page")["link"]) as session:
+            (stop,) = session.get("overview")["stopped"]
+        assert (stop["status"], stop["assets"]) == ("blocked", ["clinic.example/tickets_export"])
+        check_opt_outs(study)
+
+        study.comity("audit --coalition study --after study-report --out later-report")
+        verified = study.comity("verify later-report --after study-report --roots study-roots.toml")
+        assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
+    run_comity(
+        "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
+    )
+    assert len(study.comity("coalition list", "restored")) == 2
+
+
+@pytest.mark.parametrize("study", [EIGHTH], indirect=True)
+def test_dbt_relations_keep_their_protections_whether_or_not_the_node_is_running(study: Study) -> None:
+    shop, request = StudyMember("shop.example", study.folder / "shop"), RelationsRequest(["renamed"])
+    saved = look_up_relations(lambda: shop.bridge, shop.home, request)
+    with run_study_harness() as here:
+        here.start(shop)
+        stored = fetch_relations(shop.bridge, request)
+    for response in (saved, stored):
+        (write,) = response.writes
+        assert (write.asset, write.build.relation.key) == (
+            "repeat_buyers",
+            "duckdb://shop.duckdb shop.main.repeat_buyers",
+        )
+        protected = {each.column: each.kind for each in write.build.protections if each.column}
+        assert protected == {"email": "replaced", "phone": "withheld"}
+
+
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
@@ -654,7 +707,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
         await trio.to_thread.run_sync(people)
 
 
-@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH], indirect=True)
+@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
     assert len(said) >= 3

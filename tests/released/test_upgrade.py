@@ -46,6 +46,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
 SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
+EIGHTH = "50a9b657"
 
 
 @pytest.fixture(params=[FIRST])
@@ -240,6 +241,7 @@ def upgrade_the_rules(members: list[OrganizationProcess]) -> None:
         (FIFTH, Edition.FIFTH),
         (SIXTH, Edition.SIXTH),
         (SEVENTH, Edition.SIXTH),
+        (EIGHTH, Edition.SIXTH),
     ],
     indirect=["released"],
 )
