@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -457,14 +457,10 @@ def _require_all_responses(query: PooledQueryEntry, states: Mapping[str, Collect
         raise StepDeferred(text, causes, details={site: response.state for site, response in states.items()})
 
 
-def _begin_step(
-    client: RetryingClient,
-    options: PoolOptions,
-    compiled: CompiledPooledQuery,
-    query: PooledQueryEntry,
-    responded: Mapping[str, CollectResponse],
-) -> StepLifecycle:
-    """Request a permit for the step that reads and combines the sites' responses, and start that step."""
+def _build_output_specs(
+    options: PoolOptions, compiled: CompiledPooledQuery, query: PooledQueryEntry, responded: Collection[str]
+) -> list[OutputSpec]:
+    """Describe the pooled result and, if the requester stores it as an asset too, that table."""
     outputs = [
         recording.build_aggregates_output_spec(
             query.pooled_asset, POOLED_RESULT_MEDIA_TYPE, compiled.plan, {}
@@ -487,13 +483,24 @@ def _begin_step(
         outputs.append(
             OutputSpec(asset_partition.name, "", names, reversible=store.versions > 0, column_notes=notes)
         )
+    return outputs
+
+
+def _begin_step(
+    client: RetryingClient,
+    options: PoolOptions,
+    compiled: CompiledPooledQuery,
+    query: PooledQueryEntry,
+    responded: Mapping[str, CollectResponse],
+) -> StepLifecycle:
+    """Request a permit for the step that reads and combines the sites' responses, and start that step."""
     step_request = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=options.run or str(uuid.uuid4()),
         step="pool",
         job=query.table,
         code=query.question,
-        outputs=outputs,
+        outputs=_build_output_specs(options, compiled, query, responded),
         inputs=[InputSpec(response.asset) for response in responded.values()],
         purpose=query.purpose,
         credential=query.credential,
