@@ -34,6 +34,12 @@ _FLOAT_EXACT_LIMIT: Final = 2**53
 """From this value upward, a float can't distinguish consecutive integers."""
 _INTEGRAL_FLOAT: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
 """Matches the ways in which a CSV file represents an integer in a float column."""
+_FLOAT_TEXT: Final = re.compile(
+    r"[+-]?[0-9]{1,40}([.,]0*|([.,][0-9]{0,40}e\+?|e\+)[0-9]{1,3})", re.IGNORECASE
+)
+"""Matches a number that may be an integer in float notation, such as `4711.0` or `1,23457E+17`."""
+_SIX_DIGIT_LIMIT: Final = 10**6
+"""From this value upward, spreadsheets and C's `%g` may round a number, because they write six significant digits."""
 _GROUPED_DIGITS: Final = re.compile(r"[+-]?[1-9][0-9]{0,2}([,'\u2019_ ])[0-9]{3}(\1[0-9]{3})*(\.0*|,00?)?")
 _NUMBER: Final = re.compile(
     r"[+-]?(0|[1-9][0-9]{0,40})(\.[0-9]{0,40}(e[+-]?[0-9]{1,2})?|e[+-][0-9]{1,2}|,00?)?"
@@ -83,6 +89,21 @@ def canonicalize_subject(value: object) -> str | None:
         is_exact = number.is_finite() and (isinstance(value, Decimal) or abs(value) < _FLOAT_EXACT_LIMIT)
         return str(int(number)) if is_exact and number == int(number) else None
     return "" if value is None else None
+
+
+def is_possibly_rounded(text: str) -> bool:
+    """Check whether a string is an ID in float notation that may have lost digits.
+
+    That is the case if the number is too large for a float to store exactly, or if it is in the scientific notation of
+    a program that rounds, and omits some of its digits. For example, `1.23457E+11` could be any of a million IDs.
+    """
+    text = text.strip()
+    if not _FLOAT_TEXT.fullmatch(text):
+        return False
+    number = Decimal(text.replace(",", ".")).copy_abs()
+    # Java writes `1.2345E7` without a plus sign, and omits only zeros.
+    omits_digits = "e+" in text.lower() and int(number.as_tuple().exponent) > 0
+    return number >= (_SIX_DIGIT_LIMIT if omits_digits else _FLOAT_EXACT_LIMIT)
 
 
 def normalize_spelling(text: str) -> str:

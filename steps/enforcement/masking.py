@@ -51,6 +51,7 @@ from comity.steps.enforcement.obligations import (
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 from comity.steps.tables.pandas_types import decode_dictionary
+from comity.steps.tables.subjects import ROUNDED_IDS_PROBLEM, has_rounded_ids
 
 PSEUDONYM_BYTES: Final = 16
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
@@ -424,7 +425,12 @@ def _canonicalize_values(distinct: Any, obligation: ColumnObligation) -> list[by
     """Return each value's canonical byte string, as used in the index of data subjects.
 
     A missing value becomes `None` or an empty string.
+
+    Raises:
+        `UnwritableError`: if a value isn't a valid ID, or may have been rounded.
     """
+    if has_rounded_ids(distinct):
+        raise build_invalid_column_error(obligation, f"it {ROUNDED_IDS_PROBLEM}")
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
     if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, _CANONICAL)).as_py():
@@ -506,6 +512,8 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
         return type(value)(math.floor(value) // step * step)
     if not value.strip():
         return None
+    if value == "NaN":
+        return value
     try:
         number = Decimal(value)
     except InvalidOperation:
