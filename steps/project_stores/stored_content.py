@@ -20,6 +20,7 @@ from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.formats import (
     FORMATS,
+    FileFormatError,
     build_unwritable_error,
     is_spark_batch_frame,
     is_spark_class,
@@ -296,7 +297,12 @@ def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
     if file_format == "parquet":
         reader = ParquetReader(path)
         return reader.rows, tuple(reader.names)
-    table: Any = parse_table(convert_to_utf8_with_commas(path.read_bytes()), file_format, as_arrow=True)
+    try:
+        data = convert_to_utf8_with_commas(path.read_bytes())
+    except FileFormatError:
+        # A permit that withholds anything rejects data whose columns are unknown.
+        return 0, ()
+    table: Any = parse_table(data, file_format, as_arrow=True)
     return table.num_rows, tuple(table.column_names)
 
 

@@ -369,6 +369,15 @@ class Storage(ABC, Generic[P, S]):
             `UnwritableError`: if the storage doesn't accept the table.
         """
 
+    def prepare_written_sample(self, written: Any, permitted: PermittedOutput) -> P | None:
+        """Sample and restrict a directly written table in its own format, or return `None` to have it read as a table.
+
+        Raises:
+            `UnwritableError`: if the table is invalid, or the permit can't be met.
+        """
+        del written, permitted
+        return None
+
     def with_sealing(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
         """Return a copy of a prepared table, marked so that `stage` seals (encrypts) it with `key`.
 

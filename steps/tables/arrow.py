@@ -291,7 +291,10 @@ def parse_table(
             if bounds is not None:
                 _check_csv_size(data, bounds)
             frame = csv_cells.read_typed_frame(data)
-            return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
+            if not as_arrow:
+                return frame
+            table = csv_cells.with_nans(frame, data)
+            return pa.Table.from_pandas(frame, preserve_index=False) if table is frame else table
         file = ParquetReader(pa.BufferReader(data))
         table = file.read() if bounds is None else _read_parquet_within_limits(file, bounds)
         return table if as_arrow else to_original_frame(table)
@@ -395,6 +398,15 @@ def _require_size_within_limit(size: int, bounds: ReadLimits) -> None:
             " tables. To load it anyway, increase the IO manager's `partner_bytes_max`.",
             bytes_max=bounds.bytes_max,
         )
+
+
+def select_float_columns(table: Table) -> dict[str, Any]:
+    """Return a table's floating-point columns by name, including those that are dictionary-encoded."""
+    columns: dict[str, Any] = {}
+    for field, column in zip(table.schema, table.columns, strict=True):
+        if pa.types.is_floating(field.type.value_type if pa.types.is_dictionary(field.type) else field.type):
+            columns[field.name] = column
+    return columns
 
 
 def get_column_names(table: Any) -> list[str]:

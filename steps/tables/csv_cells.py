@@ -10,7 +10,8 @@ CSV has no types, so Comity marks some types with quotes, which other CSV reader
     "01067",2026-01-02 08:30:00.000000,7
 
 - A quoted cell, like `"01067"`, is text.
-- A column name with unnecessary quotes, like `"seen"`, marks a column of times or exact decimals.
+- A column name with unnecessary quotes, like `"seen"`, marks a column of times or exact decimals. If every name is
+  quoted, as R writes them, a column of decimals also has its first number in quotes.
 - The types of all other columns, like `n`, are inferred.
 
 If a file quotes every cell, its quotes carry no information, so all types are inferred. Even then, a column stays text
@@ -21,6 +22,7 @@ Importing this module imports pandas and pyarrow.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import csv
 import importlib
@@ -28,15 +30,14 @@ import io
 import json
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal, InvalidOperation
-from itertools import takewhile
 from typing import Any, Final
 
 import numpy as np
 
 from comity.steps.tables import duckdb_types
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import FileFormatError, build_unwritable_error
 from comity.steps.tables.pandas_types import STRING_TYPES, convert_to_pandas, decode_dictionary, pa, pc, pd
 
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
@@ -77,11 +78,12 @@ columns.
 """
 PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
-_SCAN_BLOCK_BYTES: Final = 16 * 1_048_576
-"""The number of bytes to scan for quotes at a time."""
+_JOIN_ROWS: Final = 65_536
+"""The number of rows to join into lines at a time, which bounds the size of intermediate copies."""
 _NEEDS_QUOTES: Final = re.compile(r'[",\r\n]')
-_QUOTE, _COMMA, _LINE, _RETURN = b'",\n\r'
-_SINGLE_COLUMN_NULL: Final = "NA"
+_NAN_STRINGS: Final = ["NaN", "nan"]
+"""How programs that distinguish NaN from a missing value write NaN."""
+SINGLE_COLUMN_NULL: Final = "NA"
 """How a missing value is written in a single-column table, where an empty line wouldn't be read as a row."""
 _ZONE: Final = r"([+-]\d\d)(\d\d)$"
 _ISO_DATETIME: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
@@ -111,6 +113,39 @@ def read_csv_header(data: bytes) -> list[str]:
     return [name or f"Unnamed: {position}" for position, name in enumerate(names)]
 
 
+def read_verbatim_header(data: bytes) -> tuple[list[str], str]:
+    """Return the cells of a CSV file's header exactly as written, including quotes, and the header's line ending."""
+    cells: list[str] = []
+    for cell in _CELL.finditer(data.removeprefix(codecs.BOM_UTF8).lstrip(b"\r\n")):
+        cells.append(cell[0].removesuffix(cell[2]).decode())
+        if cell[2] != b",":
+            return cells, cell[2].decode() or "\n"
+    raise ValueError("missing header row in the CSV file")
+
+
+def read_verbatim_cells(data: bytes, width: int, positions: Sequence[int]) -> list[Any]:
+    """Read the CSV columns at `positions`, with each cell exactly as written, including its quotes."""
+    # If every quote is tripled, the parser keeps the quotes around a cell.
+    table = _read_columns(data.replace(b'"', b'"""'), width, positions, 3 * ROW_BYTES_MAX, null_values=[])
+    return list(map(_restore_inner_quotes, table.columns))
+
+
+def _restore_inner_quotes(cells: Any) -> Any:
+    """Undo the tripling of quotes inside cells. They are doubled in a quoted cell, but single in one like `5" disk`."""
+    if not has_regex_match(cells, '"""'):
+        return cells
+    inner = pc.replace_substring(pc.utf8_slice_codeunits(cells, 1, -1), '"""', '""')
+    quoted = _join_elementwise('"', inner, '"', separator="")
+    return pc.if_else(pc.starts_with(cells, '"'), quoted, pc.replace_substring(cells, '"""', '"'))
+
+
+def build_long_row_error(subject: str = "A row") -> FileFormatError:
+    return FileFormatError(
+        f"{subject} of the CSV file is longer than the limit of {ROW_BYTES_MAX // 1_048_576} MiB.",
+        "Use Parquet for values of this size.",
+    )
+
+
 def read_csv_strings(
     data: bytes, names: Sequence[str], columns: Iterable[str] = (), *, empty_is_none: bool = False
 ) -> Any:
@@ -123,8 +158,8 @@ def read_csv_strings(
             distinguish the two.
 
     Raises:
-        ValueError: if a row has more or fewer cells than the header, is longer than `ROW_BYTES_MAX`, or isn't valid
-            UTF-8.
+        ValueError: if a row has more or fewer cells than the header, or isn't valid UTF-8.
+        `UnwritableError`: if a row is longer than `ROW_BYTES_MAX`.
     """
     requested = set(columns)
     # Select by position, because two columns may have the same name.
@@ -152,7 +187,9 @@ def iter_csv_batches(file: Any, schema: Any) -> Iterator[Any]:
         yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
 
-def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_options: Any) -> Any:
+def _read_columns(
+    data: bytes, width: int, positions: Iterable[int], row_bytes_max: int = ROW_BYTES_MAX, **null_options: Any
+) -> Any:
     """Read the CSV columns at `positions` as strings. `null_options` are Arrow's options for recognizing nulls."""
     keys, selected_keys = list(map(str, range(width))), list(map(str, positions))
     convert_options = arrow_csv.ConvertOptions(
@@ -165,11 +202,15 @@ def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_opti
         read_options = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
         return arrow_csv.read_csv(_strip_header(data), read_options, PARSE_OPTIONS, convert_options)
 
-    try:
+    with contextlib.suppress(pa.ArrowInvalid):
         return parse(BLOCK_BYTES)
-    except pa.ArrowInvalid:
+    try:
         # Retry with the largest block size, because a row may be longer than a regular block.
-        return parse(ROW_BYTES_MAX)
+        return parse(row_bytes_max)
+    except pa.ArrowInvalid as exc:
+        if str(exc).startswith("straddling object"):
+            raise build_long_row_error() from None
+        raise
 
 
 def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
@@ -252,6 +293,13 @@ def _strip_header(data: bytes) -> Any:
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
+def has_value(column: Any) -> Any:
+    """Return a mask of the cells in a column that are neither null nor one of the `MISSING_VALUES`."""
+    return pc.invert(
+        pc.is_in(column.cast(pa.large_string()).fill_null(""), value_set=pa.array(MISSING_VALUES))
+    )
+
+
 def has_regex_match(column: Any, pattern: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(column, pattern)).as_py())
 
@@ -296,9 +344,7 @@ def measure_header_length(data: bytes) -> int:
 
 def _is_header_fully_quoted(data: bytes) -> bool:
     """Check whether every column name is quoted. Programs that quote all names, such as R, also quote all text."""
-    end = measure_header_length(data)
-    names = takewhile(lambda cell: cell.start() < end, _CELL.finditer(data))
-    return all(name[1] is not None for name in names)
+    return all(name.startswith('"') for name in read_verbatim_header(data)[0])
 
 
 def serialize_table_to_csv(table: Any) -> bytes:
@@ -306,25 +352,42 @@ def serialize_table_to_csv(table: Any) -> bytes:
 
     This function raises the same errors as `serialize_frame_to_csv`.
     """
+    names = [str(name) for name in table.column_names]
     if _RAW_CELLS_KEY in (table.schema.metadata or {}):
         # These strings are raw CSV cells that may represent numbers, so quote only the columns that were quoted
         # originally.
-        return quote_text_columns(serialize_frame_to_csv(convert_to_pandas(table)), get_quoted_columns(table))
-    names = [str(name) for name in table.column_names]
+        quoted_names = get_quoted_columns(table)
+        cells = [
+            quote_cells(texts, is_quoted=pc.and_(has_value(texts), name in quoted_names))
+            for name, texts in zip(names, table.columns, strict=True)
+        ]
+        return join_into_csv(list(map(quote_if_needed, names)), cells)
     plain = serialize_frame_to_csv(convert_to_pandas(table.replace_schema_metadata(None)))
     if not table.num_rows:
         return plain
     texts = read_csv_strings(plain, names, names)
     pairs = zip(table.columns, texts.columns, strict=True)
     header = [
-        duckdb_types.quote_identifier(name)
-        if _is_temporal_or_decimal(field.type) or _NEEDS_QUOTES.search(name)
-        else name
+        quote_if_needed(name, is_quoted=_is_temporal_or_decimal(field.type))
         for name, field in zip(names, table.schema, strict=True)
     ]
-    return _join_into_csv(
-        header, [_format_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
-    )
+    cells = [_format_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
+    if all(name.startswith('"') for name in header):
+        for position, field in enumerate(table.schema):
+            if pa.types.is_decimal(field.type):
+                cells[position] = quote_first_number(cells[position])
+    return join_into_csv(header, cells, blank_line=SINGLE_COLUMN_NULL)
+
+
+def quote_first_number(texts: Any) -> Any:
+    """Mark a column as exact decimals in a file that quotes every column name.
+
+    A column with only one number is returned unchanged, because a column in which all cells are quoted is text.
+    """
+    positions = pc.indices_nonzero(has_value(texts))
+    if len(positions) <= 1:
+        return texts
+    return quote_cells(texts, is_quoted=pa.array(np.arange(len(texts)) == positions[0].as_py()))
 
 
 def read_typed_frame(data: bytes) -> Any:
@@ -335,18 +398,39 @@ def read_typed_frame(data: bytes) -> Any:
     """
     names = read_csv_header(data)
     frame = _read_with_inferred_types(data, names)
-    quoted, unquoted = _count_quotes_if_aligned(data, len(names))
+    quoted, unquoted = _count_quotes(data, len(names))
     columns = _read_quoted_text_columns(data, quoted, unquoted)
     plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
     exact = np.flatnonzero(unquoted[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
     for position, texts in _read_nullable_strings(
         data, len(names), [at for at in exact if at not in columns]
     ).items():
-        columns[position] = _parse_decimals_or_times(texts, force_decimal=bool(unquoted[0].any()))
+        is_marked = bool(unquoted[0].any() or quoted[1][position])
+        columns[position] = _parse_decimals_or_times(texts, force_decimal=is_marked)
     typed = {str(position): column for position, column in columns.items() if column is not None}
     for position, column in convert_to_pandas(pa.table(typed)).items():
         frame.isetitem(int(position), column)
     return frame
+
+
+def with_nans(frame: Any, data: bytes) -> Any:
+    """Return a CSV file's DataFrame, or an Arrow table if the file has NaN, which pandas can't tell from null."""
+    floats = [position for position, dtype in enumerate(frame.dtypes) if dtype == np.float64]
+    if not floats or not any(text.encode() in data for text in _NAN_STRINGS):
+        return frame
+    columns = _read_columns(data, frame.shape[1], floats, null_values=[]).columns
+    masks = [pc.is_in(texts, value_set=pa.array(_NAN_STRINGS)) for texts in columns]
+    if not any(pc.any(is_nan).as_py() for is_nan in masks):
+        return frame
+    try:
+        table = pa.Table.from_pandas(frame, preserve_index=False)
+    except OverflowError:
+        # Only pandas can represent an integer of more than 64 bits.
+        return frame
+    for position, is_nan in zip(floats, masks, strict=True):
+        values = pc.if_else(is_nan, np.nan, table.column(position))
+        table = table.set_column(position, table.field(position), values)
+    return table
 
 
 def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
@@ -356,8 +440,7 @@ def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
     """
     table = read_csv_strings(data, names, names, empty_is_none=True)
     quoted = [
-        names[position]
-        for position in _read_quoted_text_columns(data, *_count_quotes_if_aligned(data, len(names)))
+        names[position] for position in _read_quoted_text_columns(data, *_count_quotes(data, len(names)))
     ]
     return table.replace_schema_metadata({_RAW_CELLS_KEY: json.dumps(quoted)})
 
@@ -368,31 +451,16 @@ def get_quoted_columns(table: Any) -> list[str]:
     return columns
 
 
-def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
-    """Add quotes to a CSV file's text columns where readers would otherwise mistake the text for numbers.
+def quote_if_needed(text: str, *, is_quoted: bool = False) -> str:
+    """Return a string as a CSV cell, in quotes if it needs them or `is_quoted` is true."""
+    return duckdb_types.quote_identifier(text) if is_quoted or _NEEDS_QUOTES.search(text) else text
 
-    `columns` lists the text columns.
-    """
-    if not columns:
-        return data
-    names = read_csv_header(data)
-    texts = read_csv_strings(data, names, names)
-    quote_flags = [
-        name in columns and looks_numeric_or_boolean(texts.column(position))
-        for position, name in enumerate(names)
-    ]
-    if not any(quote_flags):
-        return data
-    written: list[Any] = []
-    for column, should_quote in zip(texts.columns, quote_flags, strict=True):
-        text = column.combine_chunks().cast(pa.large_string())
-        is_missing = pc.is_in(text, value_set=pa.array(MISSING_VALUES, text.type))
-        needs_quotes = (
-            pc.invert(is_missing) if should_quote else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
-        )
-        written.append(pc.if_else(needs_quotes, _quote_cells(text), text))
-    header = [duckdb_types.quote_identifier(name) if _NEEDS_QUOTES.search(name) else name for name in names]
-    return _join_into_csv(header, written)
+
+def quote_cells(column: Any, *, is_quoted: Any = False) -> Any:
+    """Return a column as CSV cells, in quotes where needed or where `is_quoted`, a Boolean or a mask, is true."""
+    texts = column.cast(pa.large_string())
+    needs_quotes = pc.or_(pc.match_substring_regex(texts, _NEEDS_QUOTES.pattern), is_quoted)
+    return pc.if_else(needs_quotes, _quote_all_cells(texts), texts) if pc.any(needs_quotes).as_py() else texts
 
 
 def parse_iso_datetimes(column: Any) -> Any:
@@ -403,19 +471,6 @@ def parse_iso_datetimes(column: Any) -> Any:
         return column
     timestamps = _try_parse_temporal(column)
     return column if timestamps is None else timestamps
-
-
-def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
-    """Count the quoted and unquoted cells in each CSV column, in the same format as `_count_quotes`.
-
-    Blank lines between the rows would cause cells to be counted under the wrong columns, so all counts are 0 in that
-    case. They are also 0 if the file has no quotes.
-    """
-    if _QUOTE in data:
-        quoted, unquoted = _count_quotes(data, width)
-        if int((quoted + unquoted)[0].sum()) >= width - data.startswith(b","):
-            return quoted, unquoted
-    return np.zeros((2, width), dtype=np.int64), np.zeros((2, width), dtype=np.int64)
 
 
 def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[int, Any]:
@@ -434,15 +489,25 @@ def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[i
     }
 
 
-def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
-    """Assemble a CSV file from its header names and each column's cells, which must already be quoted as needed."""
-    missing = "" if len(header) > 1 else _SINGLE_COLUMN_NULL
-    filled = (column.cast(pa.large_string()).fill_null("") for column in cells)
-    columns = [pc.if_else(pc.equal(column, ""), missing, column) for column in filled]
-    lines = _join_elementwise(_join_elementwise(*columns, separator=","), "", separator="\n")
-    _, ends, data = lines.buffers()
-    size = int(np.frombuffer(ends, dtype="<i8")[len(lines)])
-    return b"".join([f"{','.join(header)}\n".encode(), memoryview(data)[:size]])
+def join_into_csv(
+    header: Sequence[str], cells: Sequence[Any], *, line_ending: str = "\n", blank_line: str = '""'
+) -> bytes:
+    """Assemble a CSV file from its header names and each column's cells, which must already be quoted as needed.
+
+    `blank_line` replaces an empty cell of a single-column table, because readers skip blank lines.
+    """
+    parts: list[Any] = [((",".join(header) or '""') + line_ending).encode()]
+    columns = [column.cast(pa.large_string()).fill_null("") for column in cells]
+    if len(columns) == 1:
+        is_whitespace = pc.match_substring_regex(columns[0], r"^[ \t]+$")
+        texts = pc.if_else(is_whitespace, _quote_all_cells(columns[0]), columns[0])
+        columns = [pc.if_else(pc.equal(texts, ""), blank_line, texts)]
+    for batch in pa.table(columns, names=header).to_batches(_JOIN_ROWS):
+        lines = _join_elementwise(_join_elementwise(*batch.columns, separator=","), "", separator=line_ending)
+        if len(lines):
+            _, ends, data = lines.buffers()
+            parts.append(memoryview(data)[: int(np.frombuffer(ends, dtype="<i8")[len(lines)])])
+    return b"".join(parts)
 
 
 def _is_temporal_or_decimal(kind: Any) -> bool:
@@ -460,15 +525,17 @@ def _format_cells(column: Any, texts: Any) -> Any:
     column = decode_dictionary(column)
     kind = column.type
     if kind in STRING_TYPES:
-        return _quote_cells(column)
+        return _quote_all_cells(column)
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
         return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
+    if pa.types.is_floating(kind):
+        return pc.if_else(pc.is_nan(column.cast(pa.float64())), _NAN_STRINGS[0], texts)
     if _is_temporal_or_decimal(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
         return texts
-    return _quote_cells(pc.if_else(column.is_valid(), texts, None))
+    return _quote_all_cells(pc.if_else(column.is_valid(), texts, None))
 
 
-def _quote_cells(texts: Any) -> Any:
+def _quote_all_cells(texts: Any) -> Any:
     doubled = pc.replace_substring(texts.cast(pa.large_string()), '"', '""')
     return _join_elementwise('"', doubled, '"', separator="")
 
@@ -485,27 +552,18 @@ def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
 
     Returns:
         Two arrays, with the quoted and the unquoted counts. Each has the shape (2, number of columns). Index 0 counts
-            the header's cells, and index 1 counts the cells of all data rows.
+            the header's cells, and index 1 counts the cells of all data rows. All are 0 if the file has no quotes.
     """
-    raw = np.frombuffer(data, dtype=np.uint8)
-    counts = np.zeros((2, 2, width), dtype=np.int64)
-    cell, inside = 0, False
-    cell_starts = np.array([0])
-    for start in range(0, len(raw), _SCAN_BLOCK_BYTES):
-        block = raw[start : start + _SCAN_BLOCK_BYTES]
-        within = np.logical_xor.accumulate(block == _QUOTE) ^ inside
-        inside = bool(within[-1])
-        ends = np.flatnonzero(((block == _COMMA) | (block == _LINE)) & ~within) + start + 1
-        cell_starts = np.concatenate([cell_starts, ends])
-        block_starts, cell_starts = cell_starts[cell_starts < len(raw)], np.array([], dtype=np.int64)
-        first_bytes = raw[block_starts]
-        numbers = np.arange(cell, cell + len(block_starts))
-        cell += len(block_starts)
-        kinds = (first_bytes == _QUOTE, ~np.isin(first_bytes, (_QUOTE, _COMMA, _LINE, _RETURN)))
-        bins = np.minimum(numbers // width, 1) * width + numbers % width
-        for kind, mask in enumerate(kinds):
-            counts[kind] += np.bincount(bins[mask], minlength=2 * width).reshape(2, width)
-    return counts[0], counts[1]
+    quoted = np.zeros((2, width), dtype=np.int64)
+    filled = np.zeros((2, width), dtype=np.int64)
+    if b'"' in data:
+        header, _ = read_verbatim_header(data)
+        quoted[0] = [name.startswith('"') for name in header]
+        filled[0] = list(map(bool, header))
+        for position, cells in enumerate(read_verbatim_cells(data, width, range(width))):
+            quoted[1, position] = pc.sum(pc.starts_with(cells, '"'), min_count=0).as_py()
+            filled[1, position] = pc.sum(pc.not_equal(cells, ""), min_count=0).as_py()
+    return quoted, filled - quoted
 
 
 def _read_nullable_strings(
@@ -514,7 +572,7 @@ def _read_nullable_strings(
     """Read the CSV columns at `positions` as strings. An unquoted cell is null if it is empty or is in `missing`."""
     if not positions:
         return {}
-    absent = ["", *missing, *([_SINGLE_COLUMN_NULL] if width == 1 else [])]
+    absent = ["", *missing, *([SINGLE_COLUMN_NULL] if width == 1 else [])]
     table = _read_columns(
         data, width, positions, null_values=absent, strings_can_be_null=True, quoted_strings_can_be_null=False
     )
@@ -529,12 +587,17 @@ def _parse_decimals_or_times(texts: Any, *, force_decimal: bool) -> Any:
     with contextlib.suppress(InvalidOperation):
         numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]
         non_null = [value for value in numbers if value is not None]
+        if not all(value.is_finite() for value in non_null):
+            return None
         rounded = any(
             value != Decimal(repr(float(value))) or abs(value) >= _INTEGER_LIMIT for value in non_null
         )
         return pa.chunked_array([pa.array(numbers)]) if force_decimal or rounded else None
     if (timestamps := _try_parse_temporal(texts)) is not None:
         return timestamps
+    if not pc.all(pc.match_substring_regex(texts, "day|:|^NaT$")).as_py():
+        # pandas warns about words such as `TRUE`, which start like a deprecated unit of time.
+        return None
     with contextlib.suppress(ValueError):
         return pa.chunked_array([pa.Array.from_pandas(pd.to_timedelta(texts.to_pandas()))])
     return None

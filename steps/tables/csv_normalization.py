@@ -19,6 +19,7 @@ import codecs
 import contextlib
 import csv
 import io
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -27,10 +28,11 @@ from functools import lru_cache
 from itertools import chain, dropwhile, islice, pairwise
 from typing import Any, Final, Literal, NoReturn, TypeAlias
 
+import numpy as np
+
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import pc, redact_errors
+from comity.steps.tables.arrow import pa, pc, redact_errors
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, pluralize
-from comity.steps.tables.pandas_types import convert_to_pandas
 
 SAMPLE_ROWS: Final = 100
 """The number of rows used to detect the separator and the header. The remaining rows must be consistent with them."""
@@ -80,8 +82,8 @@ _HORIZONTAL_RULE: Final = re.compile(r"[\s:+]*(---|===)[\s:+=-]*")
 """Matches the joined cells of a horizontal rule, such as `---` or `===`."""
 _FOOTNOTE_START: Final = re.compile(r"\s*[*(\u00a9]|.+:\s")
 """Matches the start of a footnote below a table."""
-_OTHER_SEPARATOR: Final = re.compile(r"[^\w\s\"'().#-]| +")
-"""Matches characters other than `_SEPARATORS` that could be separating the cells."""
+_OTHER_SEPARATOR: Final = re.compile(r"[^\w\s\"'().#-]|[\t\x1c-\x1f]| +")
+"""Matches the characters that could be separating the cells."""
 _REPLACEMENT_CHAR: Final = "\ufffd"
 """The character that replaces bytes that are invalid in the file's encoding."""
 
@@ -125,8 +127,6 @@ def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
     Raises:
         `UnwritableError`: if the file is not a table or is ambiguous. The message gives the line and the fix.
     """
-    # Python's default field size limit is below the maximum row length. The limit is process-wide.
-    csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
     table = _detect_layout(_CsvFile(data, _detect_encoding(data, settings)), settings)
     normalized = data if table.is_canonical() else _serialize_canonical_csv(table)
     changed: list[str] = []
@@ -135,18 +135,30 @@ def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
         normalized, changed = _normalize_decimal_separators(table, normalized, settings.decimal)
     if normalized is data or b'"' not in data:
         return normalized
-    return csv_cells.quote_text_columns(
-        normalized, [name for name in _find_quoted_text_columns(table, normalized) if name not in changed]
-    )
+    return _restore_quotes(table, normalized, changed)
 
 
 def convert_to_utf8_with_commas(data: bytes) -> bytes:
-    """Convert a CSV file to comma-separated UTF-8 for inspection, or return it unchanged if it is ambiguous."""
-    with contextlib.suppress(UnwritableError):
-        table = _detect_layout(_CsvFile(data, _detect_encoding(data, CsvSettings())), CsvSettings())
-        if (table.file.encoding, table.file.separator) != (_UTF8, ","):
-            return _serialize_canonical_csv(table)
-    return data
+    """Convert a CSV file that Comity only inspects to comma-separated UTF-8, with the header in the first row.
+
+    Such a file has no settings. If it is comma-separated, it may therefore have stray quotes or a header that resembles
+    data, which ordinary readers accept too.
+
+    Raises:
+        `FileFormatError`: if the file's columns can't be determined.
+    """
+    file = _CsvFile(data, _detect_encoding(data, CsvSettings()))
+    try:
+        table = _detect_layout(file, CsvSettings())
+    except FileFormatError as exc:
+        if exc.retry is not None or exc.setting == "separator":
+            raise
+        table = _detect_layout(replace(file, is_strict=False), CsvSettings(header=1, units=False))
+        if table.file.separator != ",":
+            raise
+    # If the first rows are longer than the header, pandas shifts their cells to other columns.
+    has_long_rows = any(len(row) > len(table.names) for _, row in table.file.sample_rows(0))
+    return data if table.has_canonical_header() and not has_long_rows else _serialize_canonical_csv(table)
 
 
 class _MissingHeaderError(FileFormatError):
@@ -155,12 +167,22 @@ class _MissingHeaderError(FileFormatError):
 
 @dataclass(frozen=True, slots=True)
 class _CsvFile:
-    """The bytes of a CSV file, with its encoding and separator. `padded` means that spaces surround the separators."""
+    """The bytes of a CSV file, with its encoding and separator.
+
+    Attributes:
+        padded: whether spaces surround the separators.
+        is_strict: whether an unclosed quote, or text after a closing quote, is an error.
+    """
 
     data: bytes
     encoding: str
     separator: str = ","
     padded: bool = False
+    is_strict: bool = True
+
+    def with_verbatim_quotes(self) -> _CsvFile:
+        """Return a copy whose quoted cells are read with their quotes, which is achieved by tripling each quote."""
+        return replace(self, data=self.open_text().read().replace('"', '"""').encode(), encoding=_UTF8)
 
     def open_text(self) -> io.TextIOWrapper:
         """Return a text stream over the file that preserves its line endings."""
@@ -173,7 +195,9 @@ class _CsvFile:
         """
         is_pipe_separated = self.separator == "|"
         lines = islice(self.open_text(), above, None)
-        reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.padded, strict=True)
+        reader = csv.reader(
+            lines, delimiter=self.separator, skipinitialspace=self.padded, strict=self.is_strict
+        )
         line = above + 1
         try:
             for row in reader:
@@ -189,7 +213,11 @@ class _CsvFile:
                         row = list(map(str.strip, row))  # noqa: PLW2901  # strip the padding of a pipe-separated table
                 yield line, row
                 line = above + reader.line_num + 1
-        except csv.Error:
+        except csv.Error as exc:
+            if "field limit" in str(exc):
+                raise csv_cells.build_long_row_error(
+                    f"A quoted cell, which may lack its closing quote, on line {line}"
+                ) from None
             raise FileFormatError(
                 f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote."
             ) from None
@@ -218,6 +246,14 @@ class _CsvLayout:
     has_units_row: bool
     has_note_like_rows: bool
 
+    def has_canonical_header(self) -> bool:
+        """Check whether the file is comma-separated UTF-8, and its first row contains the exact column names."""
+        return (
+            not (self.lines_above_header or self.file.padded or self.has_units_row)
+            and (self.file.encoding, self.file.separator) == (_UTF8, ",")
+            and all(name == name.strip() for name in self.names)
+        )
+
     def is_canonical(self) -> bool:
         """Check whether the file is already clean, comma-separated UTF-8 with the header in its first row.
 
@@ -226,9 +262,7 @@ class _CsvLayout:
         """
         width, rows = len(self.names), self.file.iter_rows(0)
         return (
-            not (self.lines_above_header or self.file.padded or self.has_units_row)
-            and (self.file.encoding, self.file.separator) == (_UTF8, ",")
-            and all(name == name.strip() for name in self.names)
+            self.has_canonical_header()
             and len(self.used_columns) == width
             and all(len(row) == width and not self._is_footnote(row) for _, row in rows if row or width > 1)
         )
@@ -336,7 +370,21 @@ def _can_decode(data: bytes, encoding: str) -> bool:
     return True
 
 
+def _require_lines_within_limit(data: bytes) -> None:
+    """Reject a file with a line that exceeds `ROW_BYTES_MAX`, before any time is spent on parsing it."""
+    start = 0
+    while (end := start + csv_cells.ROW_BYTES_MAX) < len(data):
+        line_break = max(data.rfind(b"\n", start, end + 1), data.rfind(b"\r", start, end + 1))
+        if line_break < 0:
+            line = data.count(b"\n", 0, start) + 1
+            raise csv_cells.build_long_row_error(f"Line {line}")
+        start = line_break + 1
+
+
 def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
+    _require_lines_within_limit(file.data)
+    # Python's default field size limit is below the maximum row length. The limit is process-wide.
+    csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
     preamble = _PREAMBLE.match(file.open_text().read(_PREFIX_LENGTH))
     above = settings.header - 1 if settings.header or not preamble else preamble[0].count("\n")
     file = _detect_separator(file, above, settings.separator or (preamble and preamble[1]) or "")
@@ -422,24 +470,71 @@ def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
             "separator",
         )
     file = replace(file, separator=separator or "".join(best) or ",")
-    lines = [row[0] for _, row in file.sample_rows(above)] if not best and separator != "," else []
-    if len(lines) <= 1:
-        return file
-    for mark in _OTHER_SEPARATOR.findall(lines[0]):
-        if mark == " " and not any(map(str.isdigit, lines[1])):
-            # Treat two words as one cell.
-            continue
-        is_other = separator and mark in _SEPARATORS
-        if is_other or len(mark) > 1 or len({line.count(mark) for line in lines}) == 1:
-            remedy = (
-                "Use a single character between fields" if len(mark) > 1 else f'Set `separator = "{mark}"`'
-            )
-            raise FileFormatError(
-                f"The fields in the CSV file appear to be separated by {mark[:1]!r}.",
-                f'{remedy}, or set `separator = ","` if the file has only one column.',
-                "separator",
-            )
+    if best and not separator:
+        _require_no_competing_separator(file, above)
+    elif not best and separator != ",":
+        _require_single_column(file, above)
     return file
+
+
+def _require_no_competing_separator(file: _CsvFile, above: int) -> None:
+    """Reject a file whose header suggests another separator, which may have lost only because of malformed rows."""
+    rows = file.sample_rows(above)
+    names = rows[_measure_row_fit(rows)[1].index(True)][1]
+    for mark in _SEPARATORS.keys() - {file.separator}:
+        count = "".join(names).count(mark)
+        is_in_most_rows = 2 * sum(mark in "".join(row) for _, row in rows) > len(rows)
+        # A column name may contain punctuation, but rarely a tab.
+        if is_in_most_rows and count >= (1 if mark == "\t" else len(names)):
+            _raise_separator_error(file, above, mark, f'`separator = "{file.separator}"` if it is not')
+
+
+def _require_single_column(file: _CsvFile, above: int) -> None:
+    """Reject a file that no separator splits consistently, unless it really has only one column.
+
+    Otherwise, a malformed file would become a single column, and no rule would match the columns inside it.
+    """
+    lines = [row[0] for _, row in file.sample_rows(above)]
+    if not lines:
+        return
+    marks = [mark for mark in _OTHER_SEPARATOR.findall(lines[0]) if _is_likely_separator(mark, lines)]
+    # The header may be below a title.
+    cells = [
+        row[0] for _, row in file.with_verbatim_quotes().sample_rows(above) if not row[0].startswith("#")
+    ]
+    for mark in _SEPARATORS:
+        if 2 * sum(mark in cell and not cell.startswith('"') for cell in cells) > len(cells):
+            marks.insert(0, mark)
+    if marks:
+        _raise_separator_error(file, above, marks[0], '`separator = ","` if the file has only one column')
+
+
+def _is_likely_separator(mark: str, lines: Sequence[str]) -> bool:
+    """Check whether a character, or a run of spaces, in the first of a file's lines appears to separate columns."""
+    if mark in _SEPARATORS or not mark.isprintable():
+        return True
+    if len(lines) == 1 or len(mark) > 1:
+        return len(lines) > 1
+    matching = sum(line.count(mark) == lines[0].count(mark) for line in lines)
+    if mark == " ":
+        # Treat two words as one cell.
+        return matching == len(lines) and any(map(str.isdigit, lines[1]))
+    return 2 * matching > len(lines)
+
+
+def _raise_separator_error(file: _CsvFile, above: int, mark: str, alternative: str) -> NoReturn:
+    """Raise an error for a file that seems to be separated by `mark`, reporting a malformed quote if there is one."""
+    problem = f"The fields in the CSV file appear to be separated by {mark[:1]!r}."
+    remedy = f"Set `separator = {json.dumps(mark)}`"
+    if len(mark) > 1:
+        remedy = "Use a single character between fields"
+    else:
+        try:
+            replace(file, separator=mark).sample_rows(above)
+        except FileFormatError as exc:
+            problem = f"{problem} {exc.problem}"
+            remedy = "Fix that line"
+    raise FileFormatError(problem, f"{remedy}, or set {alternative}.", "separator")
 
 
 def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
@@ -471,46 +566,43 @@ def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
 def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
-    minimal_writer = csv.writer(text, lineterminator="\n")
-    quoting_writer = csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL)
+    writer = csv.writer(text, lineterminator="\n")
     names = [table.names[position].strip() for position in table.used_columns]
     for row in chain([names], (row for _, row in table.iter_data_rows())):
-        # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
-        (quoting_writer if "\r" in "".join(row) else minimal_writer).writerow(row)
+        if "\r" in "".join(row):
+            # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
+            text.write(",".join(map(csv_cells.quote_if_needed, row)) + "\n")
+        else:
+            writer.writerow(row)
     text.flush()
     return sink.getvalue()
 
 
-def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
-    """Return the CSV columns that look numeric or Boolean, but are text because the original file quotes them.
+def _restore_quotes(table: _CsvLayout, data: bytes, numeric_columns: Sequence[str]) -> bytes:
+    """Quote the cells that the original file quotes, because quotes distinguish `"NA"` from `NA` and `"7"` from 7.
 
-    `table` is the original file, and `data` is the same file after conversion to comma-separated UTF-8.
+    `table` is the original file, and `data` is the same file after conversion to comma-separated UTF-8. The cells of
+    `numeric_columns` are known to be numbers, so they stay unquoted.
     """
+    lines = {line for line, _ in table.iter_data_rows()}
+    first_chars = io.StringIO()
+    for line, row in table.file.with_verbatim_quotes().iter_rows(table.lines_above_header):
+        if line in lines:
+            first_chars.write("".join([row[position][:1] or "\n" for position in table.used_columns]))
+    chars = np.frombuffer(first_chars.getvalue().encode("ascii", "replace"), "S1")
+    quoted = (chars == b'"').reshape(-1, len(table.used_columns))
+    is_fully_quoted = bool(np.isin(chars, (b'"', b"\n")).all())
     names = csv_cells.read_csv_header(data)
-    texts = csv_cells.read_csv_strings(data, names, names)
-    positions = [
-        position
-        for position, column in enumerate(texts.columns)
-        if csv_cells.looks_numeric_or_boolean(column)
-    ]
-    if not positions:
-        return []
-    # Tripling each quote makes the CSV reader return every cell exactly as it appears in the file, including its
-    # quotes.
-    raw = replace(table.file, data=table.file.open_text().read().replace('"', '"""').encode(), encoding=_UTF8)
-    lines, missing = {line for line, _ in table.iter_data_rows()}, frozenset(csv_cells.MISSING_VALUES)
-    quoted, unquoted = set[int](), set[int]()
-    for row in (row for line, row in raw.iter_rows(table.lines_above_header) if line in lines):
-        for position, cell in enumerate(row[source_position] for source_position in table.used_columns):
-            if cell not in missing:
-                (quoted if cell.startswith('"') else unquoted).add(position)
-    # Quotes carry no type information in a file that quotes every cell.
-    candidates = (position for position in positions if position in quoted - unquoted)
-    return [
-        names[position]
-        for position in candidates
-        if unquoted or csv_cells.has_numeric_collisions(texts.column(position))
-    ]
+    cells: list[Any] = []
+    for position, texts in enumerate(csv_cells.read_csv_strings(data, names, names).columns):
+        is_quoted = pa.array(quoted[:, position] & (names[position] not in numeric_columns))
+        if is_fully_quoted:
+            # Quotes carry no type information in a file that quotes every cell.
+            is_quoted = pc.and_(
+                pc.and_(is_quoted, csv_cells.has_value(texts)), csv_cells.has_numeric_collisions(texts)
+            )
+        cells.append(csv_cells.quote_cells(texts, is_quoted=is_quoted))
+    return csv_cells.join_into_csv(csv_cells.read_verbatim_header(data)[0], cells)
 
 
 def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
@@ -559,7 +651,10 @@ def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) 
                 )
             texts = texts.set_column(position, names[position], pc.if_else(changes, number, column))
             changed.append(names[position])
-    return csv_cells.serialize_frame_to_csv(convert_to_pandas(texts)) if changed else data, changed
+    if changed:
+        header, _ = csv_cells.read_verbatim_header(data)
+        data = csv_cells.join_into_csv(header, list(map(csv_cells.quote_cells, texts.columns)))
+    return data, changed
 
 
 def _is_numeric_column(column: Any, decimal_separator: str) -> bool:

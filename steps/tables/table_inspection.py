@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, get_column_names, is_batch_reader, is_lazy_frame, pa, pd
-from comity.steps.tables.formats import is_spark_batch_frame, is_spark_class, is_table
+from comity.steps.tables.formats import FileFormatError, is_spark_batch_frame, is_spark_class, is_table
 from comity.steps.tables.open_file import AnyPath, iter_named_files
 from comity.steps.tables.parquet_reader import ParquetReader
 
@@ -178,11 +178,11 @@ def convert_series_to_arrow(column: Any) -> Any:
 def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
     """Return an `InspectedTable` for a file, or for all files in a directory.
 
-    The result is `None` unless every data file is Parquet, or CSV if `csv` is true.
+    The result is `None` unless every data file is Parquet, or CSV with unambiguous columns if `csv` is true.
     """
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
-    with contextlib.suppress(OSError, pa.ArrowException, ValueError):
+    with contextlib.suppress(OSError, pa.ArrowException, ValueError, FileFormatError):
         for relative_name, file in iter_named_files(path):
             if relative_name.startswith(_LAKE_METADATA_FOLDERS):
                 return None

@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -77,6 +77,7 @@ from comity.steps.storage.interfaces import (
     WrittenFile,
     translate_disk_errors,
 )
+from comity.steps.storage.samples_and_previews import sample_rows
 from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, UnwritableError, build_unwritable_error
 from comity.steps.tables.open_file import OpenFile
 
@@ -99,6 +100,7 @@ class PreparedFile:
         restricted: a description of the data that was removed from a file that the step wrote directly.
         sealed: the header and key with which to encrypt the staged file.
         salt: the salt for the file's digest, or empty for an unsalted digest.
+        float_columns: the float columns of a table that was converted to CSV, whose text doesn't show their precision.
     """
 
     data: bytes
@@ -108,6 +110,7 @@ class PreparedFile:
     restricted: RestrictedTable | None = None
     sealed: tuple[SealedFileHeader, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
+    float_columns: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False, compare=False)
 
     @property
     def unsealed_salt(self) -> bytes:
@@ -285,11 +288,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             require_writable_path(self.get_path(slot))
 
     def prepare(self, table: Table | BatchedTable) -> PreparedFile:
-        from comity.steps.tables.arrow import serialize_table
+        from comity.steps.tables.arrow import select_float_columns, serialize_table
         from comity.steps.tables.batches import collect_table, to_batches_if_large
         from comity.steps.tables.parquet_batches import write_large_parquet
 
-        if self.file_format == "parquet" and (large := to_batches_if_large(table)) is not None:
+        if self.file_format == "csv":
+            whole = collect_table(table)
+            return PreparedFile(serialize_table(whole, "csv"), float_columns=select_float_columns(whole))
+        if (large := to_batches_if_large(table)) is not None:
             return PreparedFile(b"", stream_writer=partial(write_large_parquet, large))
         return PreparedFile(serialize_table(collect_table(table), self.file_format))
 
@@ -314,15 +320,33 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             if permitted is not None and (
                 is_withholding_data(permitted) or (self.restricts_written and permitted.columns)
             ):
-                return self._enforce_permit(unrestricted, large, permitted)
+                return self._enforce_permit(unrestricted, large, permitted, written)
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version has the digest of what the step
             # wrote.
             return replace(unrestricted, permit_violation=exc)
         return unrestricted
 
+    def prepare_written_sample(self, written: WrittenFile, permitted: PermittedOutput) -> PreparedFile | None:
+        if self.file_format != "csv":
+            return None
+        from comity.steps.enforcement.written_csv import require_no_merged_columns, restrict_csv
+
+        whole = self.import_written_table(written)
+        if whole.permit_violation is not None:
+            raise whole.permit_violation
+        cells = read_written_cells(whole.data, "csv")
+        if not written.separator:
+            require_no_merged_columns(cells, permitted)
+        data, restriction = restrict_csv(whole.data, cells, permitted, sample_rows)
+        return PreparedFile(data, restricted=restriction)
+
     def _enforce_permit(
-        self, unrestricted: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
+        self,
+        unrestricted: PreparedFile,
+        large: OpenFile | None,
+        permitted: PermittedOutput,
+        written: WrittenFile,
     ) -> PreparedFile:
         """Check a file that a step wrote against its permit, and return the content that may be staged.
 
@@ -335,11 +359,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             `UnwritableError`: if the file exceeds its permit, and restricting it is disabled or impossible.
         """
         from comity.steps.enforcement.restriction import restrict_table
+        from comity.steps.enforcement.written_csv import require_no_merged_columns, restrict_csv
 
         cells, is_csv = (
             read_written_cells(large or unrestricted.data, self.file_format),
             self.file_format == "csv",
         )
+        if is_csv and not written.separator:
+            require_no_merged_columns(cells, permitted)
         try:
             require_within_permit(
                 wrap_arrow_table(cells, "written")
@@ -352,6 +379,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 has_value_obligations(permitted) if self.restricts_written is None else self.restricts_written
             ):
                 raise
+            if is_csv:
+                data, restriction = restrict_csv(unrestricted.data, cells, permitted)
+                return PreparedFile(data, restricted=restriction)
             restriction = restrict_table(cells, permitted)
             return replace(self.prepare(restriction.table), restricted=restriction)
         if is_csv or not is_withholding_data(permitted):
@@ -435,13 +465,15 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        from comity.steps.tables.arrow import summarize_csv, validate_column_names
+        from comity.steps.tables.arrow import pa, summarize_csv, validate_column_names
         from comity.steps.tables.parquet_batches import ParquetTable
+        from comity.steps.tables.subjects import collect_subjects
 
         staged.require_unchanged()
         data, large, adopted = staged.prepared.data, staged.large, staged.prepared.adopted
         if staged.prepared.permit_violation is not None:
             raise staged.prepared.permit_violation
+        subjects = None
         if self.file_format == "csv":
             header = summarize_csv(data, ()).names if permitted.obligations else ()
             needed_columns = {
@@ -457,6 +489,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             summary = summarize_csv(data, needed_columns, adopted=adopted)
             result = TableToCheck(summary.names, lambda columns: [summary.selected.select(columns)])
             schema, rows = None, summary.rows
+            if (ids := staged.prepared.float_columns.get(declared.subject)) is not None:
+                subjects = collect_subjects(
+                    declared.subject, result.names, lambda names: [pa.table([ids], names)]
+                )
+                declared = replace(declared, subject="")
         else:
             table = ParquetTable(large.opened if large is not None else data)
             result, schema, rows = (
@@ -469,10 +506,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 for _ in table.iter_batches():
                     # Read every batch to confirm that the whole file is readable.
                     pass
-        names, subjects = (
-            require_within_permit(result, permitted),
-            validate_declared_columns(result, schema, declared),
-        )
+        names = require_within_permit(result, permitted)
+        subjects = validate_declared_columns(result, schema, declared) or subjects
         content = replace(self.measure_staged(staged), rows=rows, columns=names, subjects=subjects)
         return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))
 

@@ -171,6 +171,7 @@ class Files(Store):
 
     def parse_version(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadLimits, parse_table
+        from comity.steps.tables.csv_cells import with_nans
         from comity.steps.tables.parquet_batches import ParquetTable
 
         content, file = found.content, found.content.plaintext
@@ -180,10 +181,11 @@ class Files(Store):
         if is_large and content.decrypted is not None and not partners:
             return ParquetTable(file.data)
         bounds = ReadLimits(self.partner_bytes_max, found.rows) if partners else None
+        if content.file_format == "parquet":
+            return parse_table(file.data, "parquet", as_arrow=True, bounds=bounds)
         # CSV has no Arrow types, so pandas infers them.
-        return parse_table(
-            file.data, content.file_format, as_arrow=content.file_format == "parquet", bounds=bounds
-        )
+        frame = parse_table(file.data, "csv", as_arrow=False, bounds=bounds)
+        return with_nans(frame, file.data)
 
     def read_written_table(self, written: WrittenFile) -> object:
         from comity.steps.tables.arrow import parse_written_table
