@@ -195,16 +195,30 @@ def test_earlier_partition_in_deps_counts_as_unhashed(node):
     days = dg.DailyPartitionsDefinition("2020-01-01", end_date="2020-01-03")
     previous = dg.AssetDep("totals", partition_mapping=dg.TimeWindowPartitionMapping(-1, -1))
 
+    class ConstantIOManager(dg.IOManager):
+        def handle_output(self, context, obj): ...
+
+        def load_input(self, context):
+            return ROWS
+
     def run(first, last=None, **options):
         @dg.asset(partitions_def=days, deps=[previous])
-        def totals() -> None: ...
+        def totals():
+            return ROWS
 
-        govern(dg.Definitions([totals]), home=node.home, code_root=CODE, purpose="study", **options)
+        resources = {"io_manager": ConstantIOManager()}
+        govern(
+            dg.Definitions([totals], resources=resources),
+            home=node.home,
+            code_root=CODE,
+            purpose="study",
+            **options,
+        )
         tags = {
             "dagster/asset_partition_range_start": f"2020-01-0{first}",
             "dagster/asset_partition_range_end": f"2020-01-0{last or first}",
         }
-        return dg.materialize([totals], tags=tags, raise_on_error=False)
+        return dg.materialize([totals], tags=tags, resources=resources, raise_on_error=False)
 
     assert run(1).success
     (materialization,) = run(2).asset_materializations_for_node("totals")
