@@ -50,6 +50,7 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
+from comity.steps.tables.infinite_dates import replace_infinite_dates
 from comity.steps.tables.pandas_types import decode_dictionary
 from comity.steps.tables.subjects import ROUNDED_IDS_PROBLEM, has_rounded_ids
 
@@ -180,7 +181,7 @@ def _map_distinct_values(column: Any, obligation: ColumnObligation, function: Ca
         encoded = column.combine_chunks().dictionary_encode(null_encoding="encode")
     except pa.ArrowException:
         raise build_invalid_column_error(obligation, f"its type is {column.type}") from None
-    return function(encoded.dictionary).take(encoded.indices)
+    return function(replace_infinite_dates(encoded.dictionary)).take(encoded.indices)
 
 
 def _retype_empty_column(column: Any, obligation: ColumnObligation) -> Any:

@@ -18,6 +18,7 @@ import sqlalchemy
 
 import comity
 from comity.node.client import CodedReason
+from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.engines.connections import open_table
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.reading import load_comparison_sample
@@ -543,7 +544,9 @@ def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, dr
         publish_and_read(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
         with open_table(warehouse.table(f"whole_{kind}"), "out") as target:
             infinity = INFINITE_DAYS if kind == "date" else INFINITE_MICROSECONDS
-            assert load_comparison_sample(target)["v"][0].value == infinity
+            sample = load_comparison_sample(target)
+        assert sample["v"][0].value == infinity
+        assert restrict_table(sample, coarser("v", to="year")).table["v"].to_pylist() == [9999, None]
         for far in ("10000-01-05", "0044-03-15 BC"):
             assert "years 1 to 9999" in capture_publish_refusal(
                 warehouse, query(kind, far), coarser("v", to="year"), name="far"
