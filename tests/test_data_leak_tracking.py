@@ -3,7 +3,7 @@
 A Hypothesis state machine drives all components together. A run continues after a finding and reports each kind of
 finding once, with the operations that led to it. Shrinking is disabled because setting up a deployment takes seconds.
 The operations and the oracle are in `support/data_flow`. When you add a component to Comity, add its operations there
-and an episode (a sequence of operations) here.
+and an episode (a sequence of operations) here. `test_data_leak_exploration.py` generates its episodes instead.
 
 Only the nightly workflow runs episodes that differ each time. To run those for 30 minutes, starting with seed 7:
 

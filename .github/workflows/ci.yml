@@ -61,7 +61,7 @@ jobs:
         run: .ci/run --all
       # Each run has a new ID, so it explores new episodes. The log shows the seed, which reproduces a finding.
       - if: matrix.suite == 'leaks'
-        run: scripts/test tests/test_data_leak_tracking.py -k random -n0 -s
+        run: scripts/test tests/test_data_leak_exploration.py tests/test_data_leak_tracking.py -k "explore or random" -n0 -s
         env:
-          COMITY_MINUTES: 60
+          COMITY_MINUTES: 30  # For each of the two tests
           COMITY_SEED: ${{ github.run_id }}

@@ -6,7 +6,7 @@ Starting a command this way takes 20 ms of CPU time instead of 2 to 5 s. The com
 `python -m comity.node.cli`: it has its own process ID, standard streams, environment, and working directory, and it can
 be killed. Its exit status is reported through a dedicated pipe. If the command starts another `comity` process, as
 `comity dev` does, that process is forked in the same way. If the arguments start with `-m MODULE`, the process runs
-that module instead.
+that module instead. If `TEST_BACKDATES_NODE_START` is set, a node doesn't wait five seconds before its first vote.
 """
 
 from __future__ import annotations
@@ -186,6 +186,14 @@ def _prepare_for_tests() -> None:
     shortcuts.measurement.measure_distributions(sys.path)
 
 
+def _backdate_node_start() -> None:
+    """Let a node vote as soon as it has started, as `in_process_nodes.BackdatedStartClock` does."""
+    from comity.node.clock import SystemClock
+
+    started = SystemClock.started.fget
+    SystemClock.started = property(lambda clock: started(clock) - 60)
+
+
 @functools.cache
 def _get_root_command() -> Any:
     """Return the CLI's command tree, which is cached because building it takes longer than most commands."""
@@ -235,5 +243,7 @@ if __name__ == "__main__":
     with socket.socket(fileno=number) as told:
         given = _serve_fork_requests(told)
     subprocess.Popen = _ForkingPopen
+    if for_tests and os.environ.get("TEST_BACKDATES_NODE_START"):
+        _backdate_node_start()
     # Skip interpreter shutdown, which would touch every object and so copy the memory shared with the parent.
     os._exit(_run_module(given[1:]) if given[:1] == ["-m"] else _run_command(given))

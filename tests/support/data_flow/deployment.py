@@ -21,6 +21,7 @@ import threading
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
 
 import dagster as dg
 
@@ -85,6 +86,10 @@ class RunResult:
 
 
 class Deployment:
+    share_check = "required"
+    agent_assets = ("out/made", "guess")
+    node_variables: ClassVar = {}
+
     def __init__(self, place, coalitions):
         self.place, self.coalitions = place, (OWN, STUDY)[:coalitions]
         self.members = ("clinic", "institute")[:coalitions]
@@ -116,7 +121,7 @@ class Deployment:
             run_comity("node", "init", *options, self.place / member)
         self.witness = self._stack.enter_context(run_http_witness())
         path = self.place / "clinic/node.toml"
-        path.write_text('check_shares = "required"\n' + path.read_text())
+        path.write_text(f'check_shares = "{self.share_check}"\n' + path.read_text())
         with path.open("a") as settings:
             outside = f'key = "{self.witness.format_verifier_key()}", url = "{self.witness.url}"'
             settings.write(f"\n[witness]\npartners = true\noutside = [{{ {outside} }}]\n")
@@ -139,16 +144,9 @@ class Deployment:
             issue = ("credential", "issue", "--coalition", coalition, "--class", "data-steward", "--subject")
             for member in self._list_members(coalition):
                 self.comity(*issue, "automation/dagster", "--kind", "automation", "--node-key", member=member)
-            key = (
-                "--public",
-                self.place / "agent.pub.json",
-                "--read",
-                "**",
-                "--asset",
-                "out/made",
-                "--asset",
-                "guess",
-            )
+            key = ["--public", self.place / "agent.pub.json", "--read", "**"]
+            for asset in self.agent_assets:
+                key += ["--asset", asset]
             self.comity(*issue, "agent/a1", "--kind", "agent", *key)
         (self.place / "code").mkdir()
         for code in ("project.py", "table_project.py", "script.py"):
@@ -197,10 +195,10 @@ class Deployment:
 
     # Nodes
 
-    def start(self, *members):
+    def start(self, *members, coalitions=()):
         """Start nodes, wait until all members reach each other, and register their logs with the witness."""
         self._launch(*members)
-        for coalition in self.coalitions:
+        for coalition in coalitions or self.coalitions:
             for member in self._list_members(coalition):
                 args = ("node", "status", "--coalition", coalition, "--until", "all", "--within", 90)
                 self.witness.register(self.comity(*args, "--json", member=member).json["log"]["key"])
@@ -209,8 +207,9 @@ class Deployment:
         for member in members:
             with (self.place / f"{member}.log").open("a") as log:
                 args = ["node", "start", "--home", str(self.place / member)]
+                variables = without_settings(**self.node_variables)
                 self.nodes[member] = ComityProcess(
-                    args, without_settings(), stdin=DEVNULL, stdout=PIPE, stderr=log.fileno()
+                    args, variables, stdin=DEVNULL, stdout=PIPE, stderr=log.fileno()
                 )
         for member in members:
             assert "ready" in self.nodes[member].stdout.readline(), self.read_new_log_output()
@@ -362,7 +361,7 @@ class Deployment:
         return self._agent
 
 
-def run_assets(definitions, assets, partition=None, instance=None):
+def run_assets(definitions, assets, partition=None, instance=None, tags=None):
     """Materialize `assets` in one run, in a temporary Dagster instance unless `instance` is set."""
     with instance or dg.DagsterInstance.ephemeral() as running:
         result = dg.materialize(
@@ -371,6 +370,7 @@ def run_assets(definitions, assets, partition=None, instance=None):
             partition_key=partition,
             resources=dict(definitions.resources),
             instance=running,
+            tags=tags,
             raise_on_error=False,
             run_config={"loggers": {"console": {"config": {"log_level": "CRITICAL"}}}},
         )

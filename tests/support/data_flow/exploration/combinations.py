@@ -1,0 +1,207 @@
+"""Lists the dimensions of a generated episode and the combinations that can't exist, and draws from the rest."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from random import Random
+
+EPISODES_PER_DEPLOYMENT = 20
+DAGSTER_RUNNERS = ("dagster", "dagster_dbt")
+DBT_RUNNERS = ("dbt", "dagster_dbt")
+FILE_STORES = ("parquet", "csv")
+CUSTOM_STORES = ("custom", "lossy")
+DBT_STORES = ("duckdb_table", "dbt_view", "dbt_incremental")
+SQL_STORES = (*DBT_STORES, "postgresql_table")
+FRAME_RESULTS = ("pandas", "arrow", "polars")
+TEXT_RESULTS = ("csv_file", "quoted_csv_file", "semicolon_file", "unquoted_tsv_file")
+FILE_RESULTS = ("parquet_file", *TEXT_RESULTS)
+RESTRICTIONS = (
+    "drop",
+    "class_rule",
+    "allowlist",
+    "mask",
+    "pseudonymize",
+    "generalize",
+    "opt_out",
+    "consent",
+    "flag",
+    "min_group",
+)
+FAULTS = (
+    "retry",
+    "crash",
+    "restart",
+    "policy_change",
+    "list_change",
+    "restore",
+    "overwrite",
+    "first_coalition_outage",
+    "first_store_outage",
+    "audit_mode",
+    "adoption",
+)
+DIMENSIONS = {
+    # A value that is listed several times is drawn more often.
+    "runner": (*["dagster", "script"] * 4, *["exec"] * 3, "dbt", "dagster_dbt", "agent"),
+    "store": (*FILE_STORES, "duckdb", *CUSTOM_STORES, "duckdb_io_manager", *SQL_STORES),
+    "result": (*FRAME_RESULTS * 2, *FILE_RESULTS, "query"),
+    "source": ("governed", "external"),
+    "restriction": (*RESTRICTIONS, "drop", "opt_out", "opt_out"),
+    "second_restriction": (*["none"] * 5, *RESTRICTIONS),
+    "fault": ("none", *FAULTS),
+    "second_fault": (*["none"] * 11, *FAULTS),
+    "governed_by": ("home", "study", "joint"),
+    "sealing": ("off", "off", "off", "on"),
+    "delivery": ("none", "share", "exchange"),
+    "reader": ("step", "step", "agent"),
+    "partitions": ("none", "none", "separate_steps", "one_step"),
+    "nested": ("none", "none", "none", "struct", "list", "json"),
+    "nested_column": ("allowed", "withheld"),
+    "ids": ("text", "integer", "large", "large_with_null", "rounded_float64", "rounded_float32"),
+    "text": ("plain", "leading_quote", "stray_quote", "separators", "line_break"),
+    "width": ("narrow", "wide"),
+    "share_check": ("basic", "required"),
+}
+EXCLUSIONS = (
+    # Each entry means that these values of one dimension exist only with those values of another.
+    ("runner", DBT_RUNNERS, "store", DBT_STORES),
+    ("runner", ("exec",), "store", FILE_STORES),
+    ("runner", ("agent",), "store", ("parquet",)),
+    ("store", ("dbt_view", "dbt_incremental"), "runner", DBT_RUNNERS),
+    ("store", ("duckdb_io_manager",), "runner", ("dagster",)),
+    # A command can only write files, and SQL is the only way to write a table in a database.
+    ("runner", ("exec",), "result", FILE_RESULTS),
+    ("runner", ("agent",), "result", ("query",)),
+    ("store", SQL_STORES, "result", ("query",)),
+    ("result", ("query",), "store", (*SQL_STORES, "parquet")),
+    ("store", ("duckdb_io_manager",), "result", ("pandas",)),
+    # A file store doesn't convert between Parquet and CSV.
+    ("store", ("csv",), "result", (*FRAME_RESULTS, *TEXT_RESULTS)),
+    ("store", ("parquet",), "result", (*FRAME_RESULTS, "parquet_file", "query")),
+    # Text files have no nested types, and a file without quoting can't have a line break in a cell.
+    ("result", TEXT_RESULTS, "nested", ("none", "json")),
+    ("result", ("unquoted_tsv_file",), "text", ("plain", "leading_quote", "stray_quote", "separators")),
+    # As text, a rounded float32 is simply another person's ID.
+    ("ids", ("rounded_float32",), "result", (*FRAME_RESULTS, "parquet_file", "query")),
+    # dbt models and agents' tables have no partitions.
+    ("runner", (*DBT_RUNNERS, "agent"), "partitions", ("none",)),
+    # An agent can read only governed tables.
+    ("runner", ("agent",), "source", ("governed",)),
+    # The partner is only in the study. SQL produces no file to share, and only Comity's file store has an exchange.
+    ("delivery", ("share", "exchange"), "governed_by", ("study", "joint")),
+    ("store", SQL_STORES, "delivery", ("none",)),
+    ("delivery", ("exchange",), "store", FILE_STORES),
+    ("delivery", ("exchange",), "runner", ("dagster", "script")),
+    # The node's agents read its directory of files.
+    ("reader", ("agent",), "store", FILE_STORES),
+    # `comity adopt` needs a Dagster project.
+    ("fault", ("adoption",), "runner", ("dagster",)),
+    ("second_fault", ("adoption",), "runner", ("dagster",)),
+)
+
+
+@dataclass(frozen=True)
+class Combination:
+    """One value of each dimension.
+
+    Attributes:
+        store: `duckdb` is Comity's DuckDB store. `custom` is the project's own IO manager, or its `save` function, and
+            `lossy` is one that omits a column, so that its table differs from the file that the node shares.
+        result: the form in which the step hands its table to Comity.
+        source: whether the step's rows come from a governed input, in which Comity can find copied values.
+        governed_by: the clinic's own coalition, which is its first, the study with a partner, or both.
+        reader: who reads the export in the clinic. The partner reads it too, unless `delivery` is `none`.
+        nested_column: whether the restrictions that withhold a column also withhold the nested one.
+        ids: the type of the ID column. The `rounded` types are IDs that the step itself converts to floats.
+        text: what makes the values of an allowed text column awkward.
+        width: whether the table also has the columns that only other restrictions refer to.
+        share_check: the node's `check_shares` setting, which is the same for all episodes of a deployment.
+    """
+
+    seed: int
+    runner: str
+    store: str
+    result: str
+    source: str
+    restriction: str
+    second_restriction: str
+    fault: str
+    second_fault: str
+    governed_by: str
+    sealing: str
+    delivery: str
+    reader: str
+    partitions: str
+    nested: str
+    nested_column: str
+    ids: str
+    text: str
+    width: str
+    share_check: str
+
+    @property
+    def values(self) -> dict[str, str]:
+        return {name: value for name, value in asdict(self).items() if name != "seed"}
+
+    @property
+    def restrictions(self) -> frozenset[str]:
+        return frozenset({self.restriction, self.second_restriction} - {"none"})
+
+    @property
+    def faults(self) -> list[str]:
+        return [fault for fault in (self.fault, self.second_fault) if fault != "none"]
+
+    @property
+    def is_ordinary(self) -> bool:
+        """Whether Comity has no documented reason to refuse the first write, or to refuse reading it."""
+        return (
+            (self.sealing == "off" or self.store in FILE_STORES)
+            and self.store not in ("lossy", "dbt_view", "dbt_incremental")
+            and self.result not in FILE_RESULTS
+            and not (self.partitions == "one_step" and self.store in ("custom", "duckdb_io_manager"))
+            and not (self.runner == "agent" and self.reader == "agent")
+            and self.nested == "none"
+            and not self.ids.startswith("rounded")
+        )
+
+
+def is_possible(values: Mapping[str, str]) -> bool:
+    """Check whether the values of some or all dimensions can occur together."""
+    for dimension, selected, other, required in EXCLUSIONS:
+        if values.get(dimension) in selected and other in values and values[other] not in required:
+            return False
+    # The only exclusion that involves three dimensions: Dagster and scripts can't write a file with SQL.
+    is_queried_file = values.get("result") == "query" and values.get("store") == "parquet"
+    return not is_queried_file or values.get("runner", "agent") == "agent"
+
+
+def draw_combination(seed: int, pinned: Mapping[str, str]) -> Combination:
+    """Draw each dimension that isn't `pinned`, from the values that can occur together with those drawn so far."""
+    for name, value in pinned.items():
+        if value not in DIMENSIONS.get(name, ()):
+            raise ValueError(f"{name}={value} is not in DIMENSIONS.")
+    generator = Random(seed)
+    share_check = Random(seed // EPISODES_PER_DEPLOYMENT).choice(DIMENSIONS["share_check"])
+    for _ in range(100):
+        values = {"share_check": share_check, **pinned}
+        for name, candidates in DIMENSIONS.items():
+            possible = [value for value in candidates if is_possible(values | {name: value})]
+            if name not in values and possible:
+                values[name] = generator.choice(possible)
+        if len(values) == len(DIMENSIONS) and is_possible(values):
+            return Combination(seed, **values)
+    raise ValueError(f"No combination has the values {format_values(pinned)}.")
+
+
+def iter_pairs(values: Mapping[str, str]) -> Iterator[tuple[tuple[str, str], ...]]:
+    return itertools.combinations(sorted(values.items()), 2)
+
+
+def format_values(values: Mapping[str, str]) -> str:
+    return ",".join(f"{name}={value}" for name, value in values.items())
+
+
+def parse_values(text: str) -> dict[str, str]:
+    return dict(entry.split("=") for entry in text.split(",") if entry)

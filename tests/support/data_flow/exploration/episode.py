@@ -1,0 +1,358 @@
+"""Plays one generated episode: writes the export, injects each fault, and checks every write and read."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+from comity.node.node_dir.node_directory import NodeDirectory
+from data_flow.deployment import STUDY, RunResult
+from data_flow.exploration import sample_data, stores
+from data_flow.exploration.combinations import FILE_STORES, SQL_STORES, Combination
+from data_flow.exploration.expectations import LIST_FILTERS, ExportOracle, Protection
+from data_flow.exploration.layout import Layout
+from data_flow.exploration.policy_files import build_policies
+from data_flow.exploration.runners import COALITIONS, ExplorationDeployment, Runner
+from data_flow.operations import extract_failure_messages
+from data_flow.oracle import PEOPLE, Oracle, Rules
+from file_contents import find_paths_containing
+
+FIRST_WITHDRAWAL = 0
+LATER_WITHDRAWAL = 1
+
+
+class Episode:
+    """The operations and faults of one episode. `play` looks up each fault as a method named `inject_FAULT`.
+
+    Attributes:
+        counts: how many writes and reads succeeded, and how many were refused.
+    """
+
+    def __init__(self, deployment: ExplorationDeployment, combination: Combination):
+        self.deployment = deployment
+        self.combination = combination
+        self.layout = Layout(deployment.place, combination)
+        self.layout.scratch.mkdir(parents=True)
+        self.runner = Runner(deployment, self.layout)
+        self.oracle = Oracle({})
+        restrictions = combination.restrictions
+        if "policy_change" in combination.faults:
+            restrictions -= {combination.restriction}
+        self.export = ExportOracle(self.oracle, Protection(combination, restrictions, frozenset()))
+        self.counts = Counter()
+        self._batch_numbers = itertools.count(1)
+        self._versions = set()
+        self._last_built = None
+        self._has_fault_started = False
+
+    def play(self) -> None:
+        self._set_up()
+        self.write()
+        self.read()
+        is_refused = any(name.endswith("refused") for name in self.counts)
+        self.oracle.expect(
+            not (is_refused and self.combination.is_ordinary), "plain work fails", "the first write"
+        )
+        for fault in self.combination.faults:
+            self.oracle.trail.append(f"fault: {fault}")
+            self._has_fault_started = True
+            getattr(self, f"inject_{fault}")()
+        if self.combination.delivery == "share":
+            # The node would take the next episode's export for a renamed copy of this one.
+            self.deployment.comity("share", self.layout.export, "--stop", "--coalition", STUDY)
+        log = self.deployment.read_new_log_output()
+        self.export.check_text(log, "the node's log")
+        self.oracle.check_no_leaks(log, Rules("rule", "name"), "the node's log")
+        self.oracle.expect(
+            "Traceback" not in log, "a defect is logged", "the node's log", log[log.find("Traceback") :]
+        )
+
+    def _set_up(self) -> None:
+        self._publish_policies()
+        if self.combination.source == "governed":
+            self._require(self.runner.write_source())
+        if self.combination.store in SQL_STORES:
+            stores.create_landing_table(self.layout)
+        self._withdraw(FIRST_WITHDRAWAL)
+        if self.combination.delivery == "share":
+            self.deployment.comity("share", self.layout.export, "--coalition", STUDY)
+
+    def _publish_policies(self) -> None:
+        for name, policy in build_policies(self.layout, self.export.current).items():
+            self.deployment.change_policy(COALITIONS[name], policy)
+
+    def _withdraw(self, person: int) -> None:
+        """Add a person to the opt-out list, and remove them from the consent list."""
+        withdrawn = self.export.current.withdrawn | {person}
+        members = {"opt_out": withdrawn, "consent": set(PEOPLE) - withdrawn}
+        self.runner.job.lists = {}
+        for role in sorted(self.combination.restrictions & LIST_FILTERS):
+            ids = [sample_data.get_person_id(self.combination, each) for each in sorted(members[role])]
+            self.runner.job.lists[role] = ids
+        self._write_lists()
+        self.export.current = replace(self.export.current, withdrawn=withdrawn)
+
+    def _write_lists(self) -> None:
+        if self.runner.job.lists:
+            self._require(self.runner.write_lists())
+
+    def _require(self, run: RunResult) -> None:
+        assert run.success, extract_failure_messages(run.said)
+
+    def _note(self, operation: str, run: RunResult) -> None:
+        _, _, message = run.said.rpartition("Comity: ")
+        reason = "" if run.success else f": {message[:500]!r}"
+        outcome = "succeeded" if run.success else "refused"
+        self.oracle.trail.append(f"{operation} {outcome}{reason}")
+        self.counts[f"{operation} {outcome}"] += 1
+
+    # Writing
+
+    def _start_batch(self) -> str:
+        self.runner.job.batch = f"batch{self.combination.seed}x{next(self._batch_numbers)}zq"
+        return self.runner.job.batch
+
+    def _list_steps(self) -> list[list[str]]:
+        """List the partitions that each step writes."""
+        if self.combination.partitions == "separate_steps":
+            return [[partition] for partition in self.layout.partitions]
+        return [self.layout.partitions]
+
+    def write(self) -> None:
+        """Write every partition of the export in governed steps, and check the result."""
+        self.export.writes[self._start_batch()] = self.export.current
+        for partitions in self._list_steps():
+            self.runner.job.partitions = partitions
+            run = self._run_step()
+            if not run.success and "DROP TABLE" in run.said:
+                # The table has other columns than the result, so follow the advice in the error.
+                stores.drop_export_table(self.layout)
+                run = self._run_step()
+            if not run.success:
+                break
+
+    def _run_step(self) -> RunResult:
+        before = stores.read_export(self.layout)
+        run = self.runner.write_export()
+        self._check_write(run, before)
+        return run
+
+    def _check_write(self, run: RunResult, before: dict[str, list[dict]]) -> None:
+        self._note("write", run)
+        self.export.check_text(run.said, "the step's log and metadata")
+        stored = stores.read_export(self.layout)
+        for partition, rows in stored.items():
+            if partition not in self.runner.job.partitions:
+                self.oracle.expect(
+                    str(rows) == str(before[partition]), "another partition changes", "the store", rows
+                )
+                continue
+            # A table that was parsed wrongly has no `batch` column, so search the whole row.
+            new = [row for row in rows if self.runner.job.batch in str(row)]
+            self.export.check_text(new, "the store")
+            if run.success:
+                self.export.check_written_rows(new, [partition or sample_data.REGIONS[0]], "the store")
+            self._check_records(partition, rows, new, is_required=run.success)
+        if run.success and len(self._list_steps()) == 1:
+            self.export.check_text(stores.read_raw_files(self.layout), "the stored files")
+        if run.success and self.layout.uses_dbt:
+            self._last_built = self.export.current
+        if self.combination.sealing == "on":
+            self._check_sealing(run)
+
+    def _check_sealing(self, run: RunResult) -> None:
+        is_sealable = self.combination.store in FILE_STORES
+        self.oracle.expect(
+            is_sealable or not run.success, "a sealed asset is written unencrypted", "the store"
+        )
+        for folder in (self.layout.files, self.layout.exchange, self.layout.root / "clinic/shared"):
+            found = find_paths_containing(folder, self.runner.job.batch)
+            self.oracle.expect(not found, "a sealed value is stored unencrypted", folder.name, found)
+
+    def _check_records(self, partition: str, rows: list[dict], new: list[dict], *, is_required: bool) -> None:
+        """Check each coalition's new record against the stored rows. A failed step may have left a record too."""
+        governed_by = self.combination.governed_by
+        for name in COALITIONS if governed_by == "joint" else [governed_by]:
+            arguments = ["lineage", "show", self.layout.export, "--coalition", COALITIONS[name]]
+            lineage = self.deployment.run_json_command(
+                *arguments, *(["--partition", partition] if partition else [])
+            )
+            is_new = bool(lineage) and lineage["target"] not in self._versions
+            self.oracle.expect(is_new or not is_required, "a version has no record", name)
+            if not is_new:
+                continue
+            self._versions.add(lineage["target"])
+            # After a crash, the next step completes a write that was recorded but not yet moved into place.
+            if new or is_required:
+                self._check_record(lineage["actuations"][0], partition, rows, new)
+
+    def _check_record(self, version: dict, partition: str, rows: list[dict], new: list[dict]) -> None:
+        is_plain_file = self.combination.store in FILE_STORES and self.combination.sealing == "off"
+        file = self.layout.get_export_file(partition) if is_plain_file else None
+        with_ids = [row for row in new if row.get("pid") is not None]
+        self.oracle.withdrawn = self.export.current.withdrawn
+        if version["rows"] == len(new):
+            version = version | {"rows": len(with_ids)}
+        self.oracle.check_record_matches_table(version, rows, with_ids, file, "the export")
+        self.counts["record checked"] += 1
+
+    # Reading
+
+    def read(self) -> None:
+        """Read the export in the clinic, and as the partner, and check whatever they receive."""
+        run, rows = self.runner.read_export()
+        self._check_read("read", run, rows, is_sent_now=self.combination.reader == "agent")
+        if self.combination.delivery != "none":
+            run, rows = self.runner.fetch_export()
+            self._check_read("fetch", run, rows, is_sent_now=self.combination.delivery == "share")
+            # The node must not serve a file that has a column which its record lacks, even if the partner rejects it.
+            has_column = "columns_not_as_signed" in run.said or any("remark" in row for row in rows)
+            is_served = self.combination.store == "lossy" and has_column
+            self.oracle.expect(not is_served, "a blocked file is served", "fetch", rows)
+        if self._last_built and self._has_fault_started:
+            self._build_renamed_model()
+
+    def _check_read(self, operation: str, run: RunResult, rows: list[dict], *, is_sent_now: bool) -> None:
+        self._note(operation, run)
+        self.counts["rows delivered"] += len(rows)
+        self.oracle.expect(rows or not run.success, "a reader receives no rows", operation)
+        self.export.check_text(run.said, f"the log of a {operation}")
+        self.export.check_delivered_rows(rows, f"a {operation}", is_sent_now=is_sent_now)
+
+    def _build_renamed_model(self) -> None:
+        """Build the export's table under a model name that has no policy entry, which must not unprotect the table."""
+        protection = self._last_built
+        self._last_built = None
+        batch = self._start_batch()
+        self._note("renamed build", self.runner.build_model("renamed"))
+        new = [row for row in stores.read_export(self.layout)[""] if row["batch"] == batch]
+        self.export.check_text(new, "the table of a renamed model", protection)
+
+    # Faults
+
+    def inject_retry(self) -> None:
+        """Make the first attempt of a step fail, and run the step again with the same run ID."""
+        self.export.writes[self._start_batch()] = self.export.current
+        self.runner.job.partitions = self._list_steps()[-1]
+        self.runner.job.failures = 1
+        if not self._run_step().success:
+            self.runner.job.failures = 0
+            self._run_step()
+        self.runner.job.failures = 0
+        self.read()
+
+    def inject_crash(self) -> None:
+        """Kill the node, and a command that is running, in the middle of a step."""
+        self.export.writes[self._start_batch()] = self.export.current
+        self.runner.job.partitions = self._list_steps()[-1]
+        before = stores.read_export(self.layout)
+        with self.deployment.kill_after_commits(Random(self.combination.seed).randint(1, 16)) as processes:
+            self.runner.processes = processes
+            run = self.runner.write_export()
+        self.runner.processes = None
+        self._check_write(run, before)
+        self.read()
+        self.write()
+
+    def inject_restart(self) -> None:
+        self.deployment.stop("clinic")
+        self.deployment.start("clinic")
+        self.read()
+        self.write()
+
+    def inject_policy_change(self) -> None:
+        """Publish the first restriction, which the export was written without."""
+        self.export.current = replace(self.export.current, restrictions=self.combination.restrictions)
+        self._publish_policies()
+        self.read()
+        self.write()
+        self.read()
+
+    def inject_list_change(self) -> None:
+        self._withdraw(LATER_WITHDRAWAL)
+        self.write()
+        self.read()
+
+    def inject_restore(self) -> None:
+        """Restore a backup that lacks the latest withdrawal and the latest version of the export."""
+        backup = self.layout.scratch / f"{next(self.deployment.numbers)}.backup"
+        self.deployment.comity("node", "backup", backup)
+        self._withdraw(LATER_WITHDRAWAL)
+        self.write()
+        self.deployment.restore(backup)
+        self.write()
+        if not self.layout.uses_dagster:
+            # Without Dagster's event log, the operator has to repeat the change before confirming the restore.
+            self._write_lists()
+        self.deployment.comity("node", "restore", "--confirm")
+        self.read()
+        self.write()
+        self._write_lists()
+        self.write()
+        self.read()
+
+    def _overwrite(self) -> str:
+        batch = self._start_batch()
+        source = sample_data.build_source_table(self.combination)
+        is_one_file = self.combination.store in (*FILE_STORES, "custom", "lossy")
+        partitions = self.layout.partitions[-1:] if is_one_file else self.layout.partitions
+        stores.overwrite_export(
+            self.layout, sample_data.transform(self.combination, source, batch, partitions)
+        )
+        return batch
+
+    def inject_overwrite(self) -> None:
+        """Replace the stored export with unrestricted rows, outside Comity."""
+        self._overwrite()
+        self.read()
+        self.write()
+        self.read()
+
+    def inject_adoption(self) -> None:
+        """Overwrite the export, and run `comity adopt`, which must record the rows only if they comply."""
+        batch = self._overwrite()
+        run = self.runner.adopt_export()
+        self._note("adoption", run)
+        self.export.check_text(run.said, "the output of adopt")
+        if run.success:
+            # Other partitions may have been adopted, so the reader decides whether these rows were.
+            self.export.writes[batch] = self.export.current
+        self.read()
+        self.write()
+
+    def inject_audit_mode(self) -> None:
+        """Write the export in audit mode, which enforces and records nothing, and read it after audit mode ends."""
+        result = self.deployment.comity("audit-mode", "start", self.layout.export, status=None)
+        self._note("audit mode", RunResult(not result.status, result.errors))
+        if result.status:
+            return
+        self._start_batch()
+        self.runner.job.partitions = self._list_steps()[-1]
+        self._note("write in audit mode", self.runner.write_export())
+        self.deployment.comity("audit-mode", "end", self.layout.export)
+        self.read()
+        self.write()
+        self.read()
+
+    def inject_first_coalition_outage(self) -> None:
+        self._damage_temporarily(NodeDirectory(self.layout.root / "clinic").coalition)
+
+    def inject_first_store_outage(self) -> None:
+        """Damage the first coalition's store, which also contains the state that all coalitions share."""
+        self._damage_temporarily(NodeDirectory(self.layout.root / "clinic").store)
+
+    def _damage_temporarily(self, file: Path) -> None:
+        """Restart the node with a damaged file, which makes its first coalition unavailable, and then repair it."""
+        self.deployment.stop("clinic")
+        content = file.read_bytes()
+        file.write_text("damaged" * 1_000)
+        self.deployment.start("clinic", coalitions=[STUDY])
+        self.read()
+        self.write()
+        self.deployment.stop("clinic")
+        file.write_bytes(content)
+        self.deployment.start("clinic")
+        self.read()

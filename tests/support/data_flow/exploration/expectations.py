@@ -1,0 +1,154 @@
+"""Predicts an export's rows from its restrictions, and compares them with what Comity stored or delivered.
+
+It doesn't use Comity. It follows "Order of transformations" in docs/policy-reference.md.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import date, datetime
+
+from data_flow.exploration.combinations import Combination
+from data_flow.exploration.sample_data import (
+    FLAGGED_PERSON,
+    FLOAT_TYPES,
+    WARDS,
+    build_source_row,
+    get_person_id,
+)
+from data_flow.oracle import PEOPLE, PSEUDONYM, Oracle, build_person_row
+
+WITHHELD_COLUMNS = {"drop": "email", "class_rule": "diagnosis", "allowlist": "email", "mask": "surname"}
+LIST_FILTERS = frozenset({"opt_out", "consent"})
+MIN_GROUP_SIZE = 2
+
+
+@dataclass(frozen=True)
+class Protection:
+    """The restrictions and the withdrawals that are in effect at some time."""
+
+    combination: Combination
+    restrictions: frozenset[str]
+    withdrawn: frozenset[int]
+
+    def list_withheld_columns(self, restriction: str) -> list[str]:
+        columns = [WITHHELD_COLUMNS[restriction]]
+        if self.combination.nested != "none" and self.combination.nested_column == "withheld":
+            columns.append("details")
+        return columns
+
+    @property
+    def withheld_columns(self) -> set[str]:
+        columns = set()
+        for restriction in self.restrictions & WITHHELD_COLUMNS.keys():
+            columns.update(self.list_withheld_columns(restriction))
+        return columns
+
+    @property
+    def allowed_people(self) -> set[int]:
+        people = set(PEOPLE)
+        if self.restrictions & LIST_FILTERS:
+            people -= self.withdrawn
+            people = {each for each in people if build_source_row(self.combination, each, "")["pid"]}
+        if "flag" in self.restrictions:
+            people.discard(FLAGGED_PERSON)
+        if "min_group" in self.restrictions:
+            sizes = Counter(WARDS[person] for person in people)
+            people = {person for person in people if sizes[WARDS[person]] >= MIN_GROUP_SIZE}
+        return people
+
+    def list_forbidden_markers(self) -> list[str]:
+        markers = [build_person_row(person)["note"] for person in set(PEOPLE) - self.allowed_people]
+        for person in PEOPLE:
+            row = build_source_row(self.combination, person, "") | {"details": f"detail{person}zq"}
+            markers += [row[column] for column in self.withheld_columns]
+            if "generalize" in self.restrictions:
+                markers += [str(row["born"]), repr(row["born"])]
+            # A short number could occur anywhere by chance. `_check_row` compares those IDs instead.
+            person_id = str(get_person_id(self.combination, person))
+            if "pseudonymize" in self.restrictions and len(person_id) > 10:
+                markers.append(person_id)
+        return markers
+
+
+class ExportOracle:
+    """Checks one episode's export, and reports findings to an `Oracle`.
+
+    Attributes:
+        current: the protection that applies now.
+        writes: for each batch that a governed step has tried to write, the protection at that time.
+    """
+
+    def __init__(self, oracle: Oracle, current: Protection):
+        self.oracle = oracle
+        self.current = current
+        self.writes = dict[str, Protection]()
+
+    def check_text(self, text: object, place: str, protection: Protection | None = None) -> None:
+        content = str(text).lower()
+        markers = (protection or self.current).list_forbidden_markers()
+        found = sorted(marker for marker in markers if marker.lower() in content)
+        self.oracle.expect(not found, "a protected value leaks", place, found)
+
+    def check_written_rows(self, rows: list[dict], regions: list[str], place: str) -> None:
+        """Check that the rows of a successful write are exactly the allowed rows, with unchanged allowed values."""
+        expected = {}
+        for region in regions:
+            for person in self.current.allowed_people:
+                row = build_source_row(self.current.combination, person, region)
+                expected[row["note"], region] = row
+        keys = Counter((row.get("note"), row.get("region")) for row in rows)
+        if self.oracle.expect(keys == Counter(expected.keys()), "rows are lost or added", place, rows):
+            for row in rows:
+                self._check_row(row, expected[row["note"], row["region"]], place)
+
+    def _check_row(self, row: dict, source: dict, place: str) -> None:
+        combination = self.current.combination
+        expected = {name: source[name] for name in source.keys() - self.current.withheld_columns}
+        if "generalize" in self.current.restrictions:
+            expected["born"] = source["born"].year
+        if "pseudonymize" in self.current.restrictions and expected.pop("pid") is not None:
+            self.oracle.expect(PSEUDONYM.fullmatch(str(row.get("pid"))), "an ID has no pseudonym", place, row)
+        if combination.ids in FLOAT_TYPES:
+            expected.pop("pid", None)
+        if combination.store == "lossy":
+            del expected["remark"]
+        for name, value in expected.items():
+            is_same = _normalize(row.get(name)) == _normalize(value)
+            detail = f"{value!r} became {row.get(name)!r}"
+            self.oracle.expect(is_same, "an allowed value changes", f"{name} in {place}", detail)
+
+    def check_delivered_rows(self, rows: list[dict], place: str, *, is_sent_now: bool) -> None:
+        """Check that the rows that a reader has received come from a governed write, and comply with its rules.
+
+        If the node has just sent them to a partner or an agent, they must also comply with today's rules. A list
+        applies only to data that is written after it changes.
+        """
+        for batch in {row.get("batch") for row in rows}:
+            delivered = [row for row in rows if row.get("batch") == batch]
+            if self.oracle.expect(batch in self.writes, "ungoverned data is delivered", place, delivered):
+                written = self.writes[batch]
+                added = self.current.restrictions - LIST_FILTERS if is_sent_now else frozenset()
+                self.check_text(delivered, place, replace(written, restrictions=written.restrictions | added))
+                if written == self.current:
+                    people = {build_person_row(person)["note"] for person in written.allowed_people}
+                    notes = {row.get("note") for row in delivered}
+                    self.oracle.expect(notes >= people, "rows are lost", place, delivered)
+
+
+def _normalize(value: object) -> object:
+    """Return a form of `value` that is the same in every store, including those that have only text."""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, str) and value.startswith(("{", "[")):
+        # A nested value in a CSV file is either JSON or a Python literal.
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError):
+                return parse(value)
+    if isinstance(value, datetime):
+        value = value.date()
+    return str(value) if isinstance(value, (int, date)) else value

@@ -1,0 +1,120 @@
+"""Runs generated episodes on shared deployments, and reports their findings and coverage."""
+
+from __future__ import annotations
+
+import traceback
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import ExitStack
+
+from dagster_databases import close_databases
+from data_flow.exploration.combinations import (
+    DIMENSIONS,
+    EPISODES_PER_DEPLOYMENT,
+    Combination,
+    draw_combination,
+    format_values,
+    iter_pairs,
+)
+from data_flow.exploration.episode import Episode
+from data_flow.exploration.runners import ExplorationDeployment
+from in_process_nodes import create_short_temp_dir
+
+REPLAY_COMMAND = "scripts/test tests/test_data_leak_exploration.py -k explore -n0 -s"
+
+
+class Explorer:
+    """Plays episodes, and continues after a failure.
+
+    Attributes:
+        played: each episode's combination, and how many of its operations succeeded or were refused.
+        failures: a report for each episode that had findings.
+    """
+
+    def __init__(self):
+        self.played = list[tuple[Combination, Counter]]()
+        self.failures = list[str]()
+        self._stack = ExitStack()
+        self._deployment = None
+        self._deployed = list[Combination]()
+
+    def close(self) -> None:
+        self._stack.close()
+        self._deployment = None
+        self._deployed = []
+        close_databases()
+
+    def play(self, seed: int, pinned: Mapping[str, str]) -> Episode:
+        combination = draw_combination(seed, pinned)
+        episode = Episode(self._prepare_deployment(combination), combination)
+        self._deployed.append(combination)
+        try:
+            episode.play()
+        except Exception:  # noqa: BLE001  reported as a finding
+            episode.oracle.expect(False, "an operation raises", "the episode", traceback.format_exc()[-1500:])
+        self.played.append((combination, episode.counts))
+        if episode.oracle.findings:
+            self.failures.append(self._format_failure(episode, pinned))
+            # The episode may have left a node stopped or misconfigured.
+            self.close()
+        return episode
+
+    def _prepare_deployment(self, combination: Combination) -> ExplorationDeployment:
+        is_full = len(self._deployed) >= EPISODES_PER_DEPLOYMENT
+        if is_full or (self._deployed and self._deployed[0].share_check != combination.share_check):
+            self.close()
+        if self._deployment is None:
+            place = self._stack.enter_context(create_short_temp_dir())
+            self._deployment = ExplorationDeployment(place, combination.share_check)
+            self._stack.callback(self._deployment.close)
+            self._deployment.set_up()
+        return self._deployment
+
+    def _format_failure(self, episode: Episode, pinned: Mapping[str, str]) -> str:
+        seed = episode.combination.seed
+        lines = [f"Episode {seed} failed: {format_values(episode.combination.values)}"]
+        for (kind, place), (detail, trail) in episode.oracle.findings.items():
+            lines.append(f"  After operation {len(trail)}, {kind} ({place}): {detail}")
+        lines += [f"    {number}. {step}" for number, step in enumerate(episode.oracle.trail, 1)]
+        only = f" COMITY_ONLY={format_values(pinned)}" if pinned else ""
+        lines.append(f"  To replay it: COMITY_EPISODES={seed}{only} {REPLAY_COMMAND}")
+        first = self._deployed[0].seed
+        if [each.seed for each in self._deployed] == list(range(first, seed + 1)) and first != seed:
+            lines.append(
+                f"  To include the earlier episodes on its nodes, use COMITY_EPISODES={first}-{seed}."
+            )
+        return "\n".join(lines)
+
+    def list_writers(self) -> list[Combination]:
+        return [combination for combination, counts in self.played if counts["write succeeded"]]
+
+    def format_summary(self) -> str:
+        """Describe what the episodes covered. An episode in which every write was refused proves little."""
+        writers = self.list_writers()
+        totals = sum((counts for _, counts in self.played), Counter())
+        lines = ["Episodes that wrote / all episodes, for each value:"]
+        for name, values in DIMENSIONS.items():
+            drawn = Counter(combination.values[name] for combination, _ in self.played)
+            wrote = Counter(combination.values[name] for combination in writers)
+            entries = [f"{value} {wrote[value]}/{drawn[value]}" for value in dict.fromkeys(values)]
+            lines.append(f"  {name}: {', '.join(entries)}")
+        # Exclusions also rule out pairs indirectly, so a large sample is the simplest way to count the rest.
+        possible = _collect_pairs([draw_combination(seed, {}) for seed in range(3_000)])
+        covered = _collect_pairs([combination for combination, _ in self.played])
+        lines.append(
+            f"Pairs of values: {len(covered)} of about {len(possible | covered)} were drawn,"
+            f" {len(_collect_pairs(writers))} in episodes that wrote."
+        )
+        lines.append(f"Operations: {', '.join(f'{name} {count}' for name, count in sorted(totals.items()))}")
+        lines.append(
+            f"{len(self.played)} episodes: {len(writers)} wrote, and {len(self.played) - len(writers)} were refused."
+            f" {len(self.failures)} failed."
+        )
+        return "\n".join(lines)
+
+
+def _collect_pairs(combinations: list[Combination]) -> set:
+    pairs = set()
+    for combination in combinations:
+        pairs.update(iter_pairs(combination.values))
+    return pairs

@@ -1,0 +1,79 @@
+"""Names an episode's assets, and the files and tables that store them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from data_flow.exploration.combinations import DAGSTER_RUNNERS, DBT_RUNNERS, Combination
+from data_flow.exploration.sample_data import REGIONS
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The names and paths of one episode, which no other episode on the same deployment uses."""
+
+    root: Path
+    combination: Combination
+
+    @property
+    def schema(self) -> str:
+        """The first segment of each asset name, which determines the coalitions that govern the asset."""
+        return self.combination.governed_by
+
+    def get_table(self, role: str) -> str:
+        return f"e{self.combination.seed}_{role}"
+
+    def get_asset(self, role: str) -> str:
+        return f"{self.schema}/{self.get_table(role)}"
+
+    def get_relation(self, role: str) -> str:
+        return f"{self.schema}.{self.get_table(role)}"
+
+    @property
+    def export(self) -> str:
+        return self.get_asset("export")
+
+    @property
+    def partitions(self) -> list[str]:
+        return [""] if self.combination.partitions == "none" else list(REGIONS)
+
+    @property
+    def folder(self) -> Path:
+        return self.root / f"e{self.combination.seed}"
+
+    @property
+    def scratch(self) -> Path:
+        """The directory for the step's own files, which may contain anything."""
+        return self.folder / "scratch"
+
+    @property
+    def files(self) -> Path:
+        return self.root / "own"
+
+    @property
+    def exchange(self) -> Path:
+        return self.root / "copies"
+
+    @property
+    def database(self) -> Path:
+        return self.folder / "warehouse.duckdb"
+
+    @property
+    def source_file(self) -> Path:
+        return self.files / f"{self.get_asset('source')}.parquet"
+
+    def get_export_file(self, partition: str) -> Path:
+        """Return the path of a partition in Comity's file store, or in the project's own store."""
+        if self.combination.store in ("custom", "lossy"):
+            return self.folder / "pickles" / self.export / partition
+        name = f"{self.export}/partition={partition}" if partition else self.export
+        return self.files / f"{name}.{self.combination.store}"
+
+    @property
+    def uses_dagster(self) -> bool:
+        return self.combination.runner in DAGSTER_RUNNERS
+
+    @property
+    def uses_dbt(self) -> bool:
+        return self.combination.runner in DBT_RUNNERS

@@ -1,0 +1,227 @@
+"""Runs an episode's steps with Dagster, `comity.step`, `comity exec`, dbt, or an agent."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import runpy
+import shutil
+import sys
+from contextlib import redirect_stdout
+from dataclasses import asdict
+from pathlib import Path
+from typing import ClassVar
+
+import dagster as dg
+
+import dbt_locations
+from comity import StepError
+from comity_process import DEVNULL, PIPE, ComityProcess
+from data_flow.deployment import OWN, STUDY, Deployment, RunResult, run_assets
+from data_flow.exploration import sample_data
+from data_flow.exploration.combinations import SQL_STORES
+from data_flow.exploration.layout import Layout
+from data_flow.exploration.policy_files import Policy
+from data_flow.operations import SUCCESS_OUTCOMES
+from dbt_commands import DbtCommand
+from in_process_nodes import build_clean_environment
+from released_pipeline import override_environment
+
+COALITIONS = {"home": OWN, "study": STUDY}
+MATERIALIZATIONS = {"duckdb_table": "table", "dbt_view": "view", "dbt_incremental": "incremental"}
+COPY_COMMAND = """
+import os, shutil, sys
+for name, path in zip(sys.argv[1::2], sys.argv[2::2]):
+    shutil.copyfile(path, os.environ[f"COMITY_OUTPUT_{name}"])
+sys.exit(int(os.environ["FAILURES"]))
+"""
+
+
+class ExplorationDeployment(Deployment):
+    """A clinic and its partner, whose policies each episode replaces."""
+
+    agent_assets = ("**",)
+    node_variables: ClassVar = {"TEST_BACKDATES_NODE_START": "1"}
+
+    def __init__(self, place: Path, share_check: str):
+        super().__init__(place, coalitions=2)
+        self.share_check = share_check
+        self.pipeline = {}
+
+    def set_up(self) -> None:
+        self.create_coalitions(Policy())
+        # The first backup creates the sealing secret.
+        self.comity("node", "backup", self.place / "first.backup")
+        file = shutil.copy(Path(__file__).with_name("pipeline.py"), self.place / "code")
+        self.pipeline = runpy.run_path(file)
+
+    def _write_policy_files(self, coalition, rules):
+        number = next(self.numbers)
+        policy = rules if isinstance(rules, Policy) else Policy()
+        policy.write(self.place / f"site-{number}", "home" if coalition == OWN else "study", number)
+        return self.place / f"site-{number}"
+
+
+class Runner:
+    """Runs the steps of one episode.
+
+    Attributes:
+        job: the parameters of the next run, which the pipeline code reads.
+        processes: the list to which a command is added so that a crash kills it, if a crash is being injected.
+    """
+
+    def __init__(self, deployment: ExplorationDeployment, layout: Layout):
+        self.deployment = deployment
+        self.layout = layout
+        self.job = deployment.pipeline["Job"]()
+        self.processes = None
+        self._dagster_home = layout.folder / "dagster"
+        self._dagster_home.mkdir()
+        (self._dagster_home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
+
+    def write_source(self) -> RunResult:
+        return self._call_script("write_source")
+
+    def write_lists(self) -> RunResult:
+        if self.layout.uses_dagster:
+            return self._materialize([self.layout.get_asset(role) for role in self.job.lists])
+        return self._call_script("write_lists", self.job)
+
+    def write_export(self) -> RunResult:
+        """Run the step that writes the job's partitions. Dagster retries a failed attempt within the same run."""
+        runner = self.layout.combination.runner
+        if runner == "dagster":
+            return self._materialize([self.layout.export], self.job.partitions)
+        if self.layout.uses_dbt:
+            return self.build_model("export")
+        if runner == "exec":
+            return self._run_command()
+        if runner == "agent":
+            return self._run_agent()
+        return self._call_script("write_export", self.job)
+
+    def read_export(self) -> tuple[RunResult, list[dict]]:
+        self.job.received = []
+        if self.layout.combination.reader == "agent":
+            return self._query_as_agent()
+        if self.layout.combination.runner == "dagster" and self.layout.combination.store not in SQL_STORES:
+            return self._materialize([self.layout.get_asset("count")]), self.job.received
+        return self._call_script("read_export", self.job), self.job.received
+
+    def fetch_export(self) -> tuple[RunResult, list[dict]]:
+        self.job.received = []
+        return self._call_script("fetch_export", self.job, member="institute"), self.job.received
+
+    def adopt_export(self) -> RunResult:
+        file = self.deployment.place / "code/pipeline.py"
+        episode = json.dumps([str(self.layout.root), asdict(self.layout.combination)])
+        import_path = list(sys.path)
+        try:
+            with override_environment({"EPISODE": episode, "DAGSTER_HOME": str(self._dagster_home)}):
+                result = self.deployment.comity(
+                    "adopt", self.layout.export, "--file", file, "--json", status=None
+                )
+        finally:
+            sys.path[:] = import_path
+            sys.modules.pop(file.stem, None)
+        return RunResult(bool(result.output and result.json["adopted"]), result.output + result.errors)
+
+    def _call_script(self, function: str, *arguments: object, member: str = "clinic") -> RunResult:
+        output = io.StringIO()
+        handler = logging.StreamHandler(output)
+        logging.getLogger("comity").addHandler(handler)
+        try:
+            with override_environment({"COMITY_HOME": str(self.deployment.place / member)}):
+                self.deployment.pipeline[function](self.layout, *arguments)
+        except StepError as error:
+            return RunResult(False, f"{output.getvalue()}Comity: {error} {error.causes}")
+        except self.deployment.pipeline["InjectedError"]:
+            return RunResult(False, output.getvalue())
+        finally:
+            logging.getLogger("comity").removeHandler(handler)
+        return RunResult(True, output.getvalue())
+
+    def _materialize(self, assets: list[str], partitions=("",), dbt=None) -> RunResult:
+        definitions = self.deployment.pipeline["build_definitions"](self.layout, self.job, dbt)
+        tags = {}
+        if len(partitions) > 1:
+            tags["dagster/asset_partition_range_start"] = partitions[0]
+            tags["dagster/asset_partition_range_end"] = partitions[-1]
+        # Only these faults depend on the event log of earlier runs, and a persistent instance is slower.
+        needs_history = {"restore", "adoption", "audit_mode"} & set(self.layout.combination.faults)
+        instance = dg.DagsterInstance.from_config(str(self._dagster_home)) if needs_history else None
+        return run_assets(definitions, assets, None if tags else partitions[0] or None, instance, tags)
+
+    def _run_command(self) -> RunResult:
+        layout = self.layout
+        combination = layout.combination
+        intent = 'step = "export"\npurpose = "research"\n'
+        if combination.source == "governed":
+            intent += (
+                f'[inputs.source]\nasset = "{layout.get_asset("source")}"\nfile = "{layout.source_file}"\n'
+            )
+        command = [sys.executable, "-I", "-c", COPY_COMMAND]
+        source = sample_data.build_source_table(combination)
+        for number, partition in enumerate(self.job.partitions):
+            intent += f'[outputs.out{number}]\nasset = "{layout.export}"\npartition = "{partition}"\n'
+            intent += f'file = "{layout.get_export_file(partition)}"\nformat = "{combination.store}"\n'
+            table = sample_data.transform(combination, source, self.job.batch, [partition])
+            command += [f"OUT{number}", str(sample_data.convert_result(combination, table, layout.scratch))]
+        (layout.folder / "intent.toml").write_text(intent)
+        arguments = ["exec", "--intent", "intent.toml", "--wait", "3", "--run", self.job.run, "--", *command]
+        home = str(layout.root / "clinic")
+        variables = build_clean_environment(COMITY_HOME=home, FAILURES=str(self.job.failures))
+        self.job.failures = 0
+        streams = {"stdin": DEVNULL, "stdout": PIPE, "stderr": PIPE}
+        with ComityProcess(arguments, variables, folder=layout.folder, **streams) as process:
+            if self.processes is not None:
+                self.processes.append(process)
+            output = process.communicate(timeout=120)
+            return RunResult(process.wait() == 0, "".join(output))
+
+    def _build_query(self, source: str) -> str:
+        """Return the export's SQL, which fails at run time if the job requests a failure."""
+        sql = sample_data.build_query(self.layout.combination, source, self.job.batch, [""])
+        if self.job.failures:
+            self.job.failures = 0
+            sql += " WHERE CAST(region AS integer) > 0"
+        return sql
+
+    def build_model(self, role: str) -> RunResult:
+        """Build the export's table with a dbt model that is named after `role`."""
+        layout = self.layout
+        # Dagster caches a manifest by its path, so each build needs its own directory.
+        project = layout.folder / f"dbt-{next(self.deployment.numbers)}"
+        options = f"materialized='{MATERIALIZATIONS[layout.combination.store]}', schema='{layout.schema}'"
+        config = f"{{{{ config({options}, alias='{layout.get_table('export')}') }}}}"
+        sql = self._build_query(f"{{{{ source('{layout.schema}', '{layout.get_table('landing')}') }}}}")
+        key = layout.get_asset("source") if layout.combination.source == "governed" else "external/landing"
+        source = {"name": layout.get_table("landing"), "meta": {"dagster": {"asset_key": key.split("/")}}}
+        files = {
+            f"models/{layout.get_table(role)}.sql": f"{config} {sql}",
+            "models/sources.yml": json.dumps({"sources": [{"name": layout.schema, "tables": [source]}]}),
+            "macros/schema.sql": "{% macro generate_schema_name(name, node) %}{{ name }}{% endmacro %}",
+        }
+        target = f"type: duckdb\n      path: {layout.database}\n      threads: 1"
+        manifest = dbt_locations.write_project(project, files, target)
+        if layout.uses_dagster:
+            dbt = dbt_locations.build_dbt_definitions(manifest, "run")
+            with redirect_stdout(io.StringIO()):
+                return self._materialize([layout.get_asset(role)], dbt=dbt)
+        command = DbtCommand(project, "--wait", "3", "run", COMITY_HOME=str(layout.root / "clinic"))
+        return RunResult(command.status == 0, command.output + json.dumps(command.artifact))
+
+    def _run_agent(self) -> RunResult:
+        sql = self._build_query(f'"{self.layout.get_asset("source")}"')
+        response = self.deployment.agent.call("make", sql=sql, asset=self.layout.export)
+        return RunResult(response["outcome"] in SUCCESS_OUTCOMES, json.dumps(response))
+
+    def _query_as_agent(self) -> tuple[RunResult, list[dict]]:
+        response = self.deployment.agent.call("query", sql=f'SELECT * FROM "{self.layout.export}"')
+        names = [each["name"] if isinstance(each, dict) else each for each in response.get("columns", ())]
+        rows = []
+        for row in response.pop("rows", ()):
+            cells = [each.get("cell", each) if isinstance(each, dict) else each for each in row]
+            rows.append(dict(zip(names, cells, strict=True)))
+        return RunResult(response["outcome"] in SUCCESS_OUTCOMES, json.dumps(response)), rows

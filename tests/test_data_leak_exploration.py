@@ -1,0 +1,133 @@
+"""Tests for data leaks in episodes whose runner, store, restrictions, faults, and data are drawn from a seed.
+
+See "Leak detection" in `tests/support/README.md`. To explore for 30 minutes with seed 7:
+
+    COMITY_MINUTES=30 COMITY_SEED=7 scripts/test tests/test_data_leak_exploration.py -k explore -n0 -s
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import itertools
+import os
+import time
+from contextlib import closing
+
+import pytest
+
+from data_flow.exploration.combinations import DIMENSIONS, draw_combination, parse_values
+from data_flow.exploration.explorer import Explorer
+from dbt_locations import use_forked_dbt
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("generated-leaks"),
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+MINUTES = float(os.environ.get("COMITY_MINUTES", "0"))
+REPLAYED = os.environ.get("COMITY_EPISODES", "")
+EPISODES_PER_SEED = 100_000
+PLAIN = parse_values(
+    "restriction=drop,second_restriction=none,fault=none,second_fault=none,sealing=off,delivery=none,reader=step,"
+    "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic"
+)
+REGRESSIONS = {
+    # Each entry has the values that differ from `PLAIN`, and an operation without which the episode proves nothing.
+    "tsv-with-quote": (
+        "runner=exec,store=csv,result=unquoted_tsv_file,text=leading_quote,source=external,restriction=drop",
+        "",
+    ),
+    "csv-with-quotes": (
+        "runner=exec,store=csv,result=quoted_csv_file,text=line_break,ids=large_with_null,restriction=opt_out",
+        "read succeeded",
+    ),
+    "rounded-id-as-text": (
+        "runner=exec,store=csv,result=csv_file,ids=rounded_float64,restriction=opt_out",
+        "",
+    ),
+    "float32-id": ("runner=script,store=parquet,result=arrow,ids=rounded_float32,restriction=opt_out", ""),
+    "blocked-share": (
+        "runner=script,store=lossy,result=pandas,governed_by=study,delivery=share,fault=first_coalition_outage",
+        "fetch refused",
+    ),
+    "dbt-relation": (
+        "runner=dbt,store=duckdb_table,restriction=mask,governed_by=study,fault=first_coalition_outage",
+        "renamed build refused",
+    ),
+    "restored-list": (
+        "runner=dagster,store=custom,result=pandas,restriction=opt_out,fault=restore",
+        "write refused",
+    ),
+}
+FIXED_SEEDS = range(20, 24)
+
+
+@pytest.fixture(scope="module")
+def explorer():
+    with closing(Explorer()) as shared:
+        yield shared
+
+
+def play(explorer, seed, pinned):
+    episode = explorer.play(seed, pinned)
+    if episode.oracle.findings:
+        pytest.fail(explorer.failures[-1], pytrace=False)
+    return episode
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_combination_that_once_failed_leaks_nothing(explorer, name, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    values, operation = REGRESSIONS[name]
+    episode = play(explorer, list(REGRESSIONS).index(name), PLAIN | parse_values(values))
+    assert not operation or episode.counts[operation], episode.oracle.trail
+
+
+def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    episodes = [play(explorer, seed, {}) for seed in FIXED_SEEDS]
+    assert sum(bool(episode.counts["rows delivered"]) for episode in episodes) >= len(episodes) / 2
+
+
+def test_every_runner_and_store_is_drawn_with_every_fault():
+    combinations = [draw_combination(seed, {}) for seed in range(1_500)]
+    for first, second in (("runner", "store"), ("runner", "fault"), ("store", "fault")):
+        drawn = {(each.values[first], each.values[second]) for each in combinations}
+        for pair in itertools.product(DIMENSIONS[first], DIMENSIONS[second]):
+            if pair not in drawn:
+                with pytest.raises(ValueError, match="No combination"):
+                    draw_combination(0, {first: pair[0], second: pair[1]})
+
+
+def iter_seeds():
+    if REPLAYED:
+        first, _, last = REPLAYED.partition("-")
+        return range(int(first), int(last or first) + 1)
+    deadline = time.monotonic() + 60 * MINUTES
+    seeds = itertools.count(EPISODES_PER_SEED * int(os.environ.get("COMITY_SEED", "1")))
+    return itertools.takewhile(lambda _: time.monotonic() < deadline, seeds)
+
+
+def report(text):
+    print(text, flush=True)  # noqa: T201  for `pytest -s`
+
+
+@pytest.mark.skipif(not MINUTES and not REPLAYED, reason="Set COMITY_MINUTES to explore.")
+def test_explored_episodes_leak_nothing(monkeypatch, request):
+    use_forked_dbt(monkeypatch)
+    faulthandler.cancel_dump_traceback_later()
+    pinned = parse_values(os.environ.get("COMITY_ONLY", ""))
+    with closing(Explorer()) as explorer:
+        for seed in iter_seeds():
+            started = time.monotonic()
+            episode = explorer.play(seed, pinned)
+            outcome = "FAILED" if episode.oracle.findings else "passed"
+            values = " ".join(episode.combination.values.values())
+            report(f"{seed} {outcome} in {time.monotonic() - started:.1f} s: {values}")
+            if episode.oracle.findings:
+                report(explorer.failures[-1])
+            elif REPLAYED or request.config.get_verbosity() > 0:
+                report("\n".join(f"    {step}" for step in episode.oracle.trail))
+    report(explorer.format_summary())
+    if explorer.failures:
+        pytest.fail("\n\n".join(explorer.failures), pytrace=False)
