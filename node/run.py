@@ -212,6 +212,8 @@ async def _run_with_restarts(
     requests = AgentRequestStore(directory.home.agent_requests, directory.config.agents_days * DAY_S)
     failed: dict[NodeDirectory, str] = {}
     failed_stores: set[Path] = set()
+    # These outlive a restart.
+    shared = (requests, failed, failed_stores)
     stop_requested: trio.Event | None = None
 
     def open_tracked_store(path: Path) -> Store:
@@ -244,17 +246,7 @@ async def _run_with_restarts(
                 node: _Node | None = None
                 try:
                     async with trio.open_nursery() as nursery:
-                        node = _Node(
-                            directory,
-                            worker,
-                            metrics,
-                            nursery,
-                            clock,
-                            open_tracked_store,
-                            requests,
-                            failed,
-                            failed_stores,
-                        )
+                        node = _Node(directory, worker, metrics, nursery, clock, open_tracked_store, *shared)
                         await serve_until_stopped(node, signals)
                 except Exception:
                     if node is None or not node.is_restart_requested:
