@@ -330,12 +330,9 @@ class Engine(ABC):
         """Return an Arrow batch reader over all rows, with types that represent every value exactly.
 
         Values that no Arrow type represents are returned as text, and JSON is marked as such. Read the batches within
-        the current transaction. This default infers the types from the driver's values, so it loads all rows at once.
+        the current transaction.
         """
-        from comity.steps.engines.driver_rows import convert_driver_rows
-
-        records = self.run(f"select * from {rows} comity_rows")
-        return convert_driver_rows(list(self.get_column_types(rows)), records).to_reader()
+        raise NotImplementedError
 
     def load_rows_for_hashing(self, rows: str) -> Any:
         """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager returns.

@@ -26,6 +26,10 @@ def replace_infinite_dates(array: Any) -> Any:
     else:
         return array
     for number, limit in zip((-infinity, infinity), limits, strict=True):
-        is_infinite = pc.equal(array, pa.scalar(number, array.type))
-        array = pc.if_else(is_infinite, pa.scalar(limit, array.type), array)
+        finite = pa.scalar(limit, array.type)
+        if zone := getattr(array.type, "tz", None):
+            # The limit must be within Python's range both in UTC and in local time.
+            local = pc.assume_timezone(pa.scalar(limit), zone)
+            finite = local if abs(local.value) < abs(finite.value) else finite
+        array = pc.if_else(pc.equal(array, pa.scalar(number, array.type)), finite, array)
     return array

@@ -171,6 +171,13 @@ class GenericDbApiEngine(Engine):
         )
         return (pa.array(list({value for (value,) in batch})) for batch in batches)
 
+    def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.engines.driver_rows import convert_driver_rows
+
+        # The types are inferred from the values, so all rows are loaded at once.
+        records = self.run(f"select * from {rows} comity_rows")
+        return convert_driver_rows(list(self.get_column_types(rows)), records).to_reader()
+
     def find_table(self, name: TableName) -> TableName | None:
         try:
             self.get_column_types(self.quote_table_name(name))
