@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from comity.steps.share_checks.thrift import Struct, decode_struct
 from comity.steps.share_checks.uploaded_tables import (
@@ -148,8 +148,11 @@ def _is_copy_of_description(table: UploadedParquet, pages: _Part, end: int) -> b
 
 
 def _is_repeated(copy: Any, original: Any) -> bool:
-    if type(copy) is dict and type(original) is dict:
-        fields: Struct = copy
-        return all(number in original and _is_repeated(fields[number], original[number]) for number in fields)
+    if isinstance(copy, dict):
+        fields = cast("Struct", copy)
+        originals = cast("Struct", original) if isinstance(original, dict) else {}
+        return all(
+            number in originals and _is_repeated(fields[number], originals[number]) for number in fields
+        )
     # A writer may know a position only after it has written the copy.
     return bool(isinstance(copy, int) or copy == original)

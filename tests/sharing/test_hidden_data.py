@@ -208,6 +208,11 @@ def build_stale_files():
         "embedded column": embed_schema(TABLE.schema.append(pa.field(SECRET, pa.int8()))),
         "embedded metadata": embed_schema(other.with_metadata({"note": SECRET})),
         "embedded field metadata": embed_schema(pa.schema([other.field(0).with_metadata({"note": SECRET})])),
+        "Polars Enum": to_parquet(
+            pa.table(
+                [["north"]], pa.schema([other.field(0).with_metadata({"_PL_ENUM_VALUES2": "5;north3;Ann"})])
+            )
+        ),
         "bytes after the embedded schema": embed_schema(TABLE.schema, SECRET.encode()),
         "repeated key": replace_in_footer(
             write_with_footer({"comity.tabl_": SECRET, "comity.table": "pyarrow.Table"}), b"tabl_", b"table"

@@ -64,6 +64,7 @@ from in_process_nodes import (
     read_node_card,
     sign_coalition_file,
 )
+from memory_coalition import build_policy_body
 from ports import find_free_ports
 
 WAIT_S = 90.0
@@ -212,6 +213,29 @@ def introduced(
 
 
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
+
+
+@pytest.mark.slow
+def test_invitee_is_warned_about_an_unknown_parameter_in_a_published_rule(town: Town) -> None:
+    clinic = create_member(town.place, "clinic.example", listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+    rule = (
+        '@id("a") @mode("defer") @reason("r") @needs("fresh(within=5)") forbid(principal, action, resource);'
+    )
+    policy = build_policy_body(rule)
+    registry = create_member(town.place, "registry.example")
+    # Only a successor coalition can still be created with such a rule.
+    draft = draft_test_coalition([clinic, registry], policy, founded_from=bytes(32))
+    join_coalition(reduce(sign_coalition_file, (clinic, registry), draft), clinic)
+    town.start(clinic)
+    institute = create_member(town.place, "institute.example")
+    for options in ((), ("--json",)):
+        inviter = town.script(clinic, institute, "invite", "--coalition", "test coalition")
+        # The wrong key makes the invitee decline after the review.
+        invitee = town.run(
+            institute, "coalition", "join", inviter.code(), "--expect-key", key_of(institute), *options
+        )
+        assert "`within`" in invitee.end(1)
+        inviter.end(1)
 
 
 @pytest.mark.slow

@@ -57,6 +57,21 @@ def test_project_rules_set_organization_and_cover_only_its_assets(node: LocalNod
     assert EXTERNAL_DOMAIN.encode() not in policy.body_bytes
 
 
+def test_rule_with_an_unknown_parameter_is_not_applied(node: LocalNode) -> None:
+    rules = node.rules_dir / "policy.cedar"
+    valid = rules.read_text()
+    rule = (
+        '@id("a") @mode("defer") @reason("r") @needs("fresh(within=5)") forbid(principal, action, resource);'
+    )
+    # The first attempt would create the node, and the second would change its rules.
+    for _ in range(2):
+        rules.write_text(valid + rule)
+        with pytest.raises(ConfigError, match="`within`"):
+            apply_project_policy(node)
+        rules.write_text(valid)
+        apply_project_policy(node)
+
+
 def test_edited_rules_create_new_epoch_and_invalid_rules_change_nothing(node: LocalNode) -> None:
     apply_project_policy(node)
     held = NodeDirectory(node.home).coalition.read_bytes()
