@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep
+from comity.node.client.stored_data_schemas import EvidenceKind
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn
@@ -36,6 +37,7 @@ from comity.steps.agent_queries.extract_values import (
     inspect_extract_table,
     list_remaining_obligations,
 )
+from comity.steps.agent_queries.restored_lists import compare_restored_lists
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.enforcement.column_names import find_matching_columns, fold_case, match_known_names
 from comity.steps.enforcement.restriction import restrict_table
@@ -120,7 +122,9 @@ def _write_permitted_tables(
     tables: Sequence[ExtractTableSpec],
     sources: Sequence[DataSource],
 ) -> None:
-    lifecycle.start(permit.answer.outputs, has_read=True)
+    compare_restored_lists(lifecycle, sources)
+    input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
+    lifecycle.start(permit.answer.outputs, input_kinds=input_kinds, has_read=True)
     outputs = {
         get_extract_source(output.asset): lifecycle.get_started_output(output)
         for output in permit.answer.outputs
@@ -304,10 +308,13 @@ def begin_result_write(
         [table for asset, table in extract.tables.items() if asset in input_assets], sources
     )
     result.require_no_unmasked_copies(permit.answer.outputs[0])
+    input_kinds: dict[str, EvidenceKind] = dict.fromkeys(input_assets, "unhashed")
     for read in (read for read in extract.reads if read.asset in input_assets):
         response = client.verify_input(replace(read, intent=permit.answer.intent))
-        if not response.admitted:
-            raise DataUnreadableError(unescape_asset_names(read.asset), format_reasons(response.causes))
+        if not (response.admitted and response.bound):
+            detail = format_reasons(response.causes) or "its latest version has no content hash"
+            raise DataUnreadableError(unescape_asset_names(read.asset), detail)
+        input_kinds[read.asset] = "hashed"
     (output,) = permit.answer.outputs
     # The extract already contains the data, so this step needs no decryption key for its inputs.
     lifecycle, store = (
@@ -317,7 +324,7 @@ def begin_result_write(
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     lifecycle.sealable_assets.add(output.asset)
     with lifecycle.report_errors():
-        lifecycle.start([output], has_read=True)
+        lifecycle.start([output], input_kinds=input_kinds, has_read=True)
     return PendingResultWrite(lifecycle, store, slot, result)
 
 

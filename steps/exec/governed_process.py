@@ -279,7 +279,8 @@ class _ProcessRunner:
             variables |= {
                 _get_output_variable_name(name): str(work_path) for name, work_path in work_paths.items()
             }
-            lifecycle.start(list(permitted.values()), has_read=bool(report.inputs))
+            input_kinds = lifecycle.classify_inputs(unread="unhashed")
+            lifecycle.start(list(permitted.values()), input_kinds=input_kinds, has_read=bool(report.inputs))
             report.intent, report.permit = lifecycle.response.intent, lifecycle.response.permit
             self.client.enable_retries(self.notify)
             variables |= self._build_permit_variables(lifecycle.response, permitted)

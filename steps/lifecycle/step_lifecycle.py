@@ -413,7 +413,7 @@ class StepLifecycle:
         self,
         outputs: Sequence[PermittedOutput],
         *,
-        input_kinds: Mapping[str, EvidenceKind] | None = None,
+        input_kinds: Mapping[str, EvidenceKind],
         has_read: bool,
         is_continuation: bool = False,
     ) -> None:
@@ -441,8 +441,6 @@ class StepLifecycle:
                     " updated code."
                 )
                 raise StepRefused(text, [exc.cause], self.response) from exc
-        if input_kinds is None:
-            input_kinds = self.classify_inputs(unread="hash_on_read")
         self._find_restored_lists()
         governed = filter(self.should_verify_input, sorted({entry.asset for entry in self.request.inputs}))
         evidence = self.input_facts.build_evidence(governed, input_kinds)

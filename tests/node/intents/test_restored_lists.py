@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 import comity
-from agents import create_query_member
+from agents import CredentialHolder, create_query_member
 from exec_runs import ExecWorkspace
 from study_coalitions import back_up_node, build_policy_toml, restore_node, run_study_harness
 from warehouse_clinic import open_step
@@ -94,3 +94,20 @@ def test_exec_finds_the_list_in_the_default_store(harness, node, tmp_path, monke
     result = workspace.run("--json")
     assert OUTDATED in result.output + result.errors, result
     assert not workspace.released.exists()
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_agent_compares_the_list_in_its_data_sources(harness, node, monkeypatch, is_lost):
+    write(node, "people", 1, 2, 3)
+    agent = CredentialHolder.create(node, "agent").issue_credential("--asset", "*/**", "--purpose", "study")
+    write(node, OPTOUTS, 1)
+    backup = back_up_node(node)
+    if is_lost:
+        write(node, OPTOUTS, 1, 2)
+    with monkeypatch.context() as patch:
+        patch.delenv("COMITY_STORE")
+        restore(harness, node, backup)
+        result = agent.call_tool("query", sql="select id from people")
+    assert len(result.get("rows", [])) == (0 if is_lost else 2), result
+    write(node, OPTOUTS, 1, 2)
+    assert agent.query_rows("select id from people") == [(3,)]
