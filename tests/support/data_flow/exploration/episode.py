@@ -22,6 +22,8 @@ from file_contents import find_paths_containing
 
 FIRST_WITHDRAWAL = 0
 LATER_WITHDRAWAL = 1
+FAULTS_WITHOUT_RECORD = ("overwrite", "adoption", "audit_mode")
+"""The faults that store data even if Comity has refused the export. The others would only repeat the refusal."""
 
 
 class Episode:
@@ -29,6 +31,7 @@ class Episode:
 
     Attributes:
         counts: how many writes and reads succeeded, and how many were refused.
+        injected: the faults that have been injected so far.
     """
 
     def __init__(self, deployment: ExplorationDeployment, combination: Combination):
@@ -43,10 +46,10 @@ class Episode:
             restrictions -= {combination.restriction}
         self.export = ExportOracle(self.oracle, Protection(combination, restrictions, frozenset()))
         self.counts = Counter()
+        self.injected = list[str]()
         self._batch_numbers = itertools.count(1)
         self._versions = set()
         self._last_built = None
-        self._has_fault_started = False
 
     def play(self) -> None:
         self._set_up()
@@ -57,8 +60,10 @@ class Episode:
             not (is_refused and self.combination.is_ordinary), "plain work fails", "the first write"
         )
         for fault in self.combination.faults:
+            if not self.counts["write succeeded"] and fault not in FAULTS_WITHOUT_RECORD:
+                continue
             self.oracle.trail.append(f"fault: {fault}")
-            self._has_fault_started = True
+            self.injected.append(fault)
             getattr(self, f"inject_{fault}")()
         if self.combination.delivery == "share":
             # The node would take the next episode's export for a renamed copy of this one.
@@ -155,6 +160,7 @@ class Episode:
             self.export.check_text(new, "the store")
             if run.success:
                 self.export.check_written_rows(new, [partition or sample_data.REGIONS[0]], "the store")
+                self._check_earlier_rows([row for row in rows if row not in new])
             self._check_records(partition, rows, new, is_required=run.success)
         if run.success and len(self._list_steps()) == 1:
             self.export.check_text(stores.read_raw_files(self.layout), "the stored files")
@@ -162,6 +168,12 @@ class Episode:
             self._last_built = self.export.current
         if self.combination.sealing == "on":
             self._check_sealing(run)
+
+    def _check_earlier_rows(self, rows: list[dict]) -> None:
+        if self.combination.store == "dbt_incremental":
+            self.export.check_retained_rows(rows, "the earlier rows in the store")
+        else:
+            self.oracle.expect(not rows, "earlier rows remain", "the store", rows)
 
     def _check_sealing(self, run: RunResult) -> None:
         is_sealable = self.combination.store in FILE_STORES
@@ -212,7 +224,7 @@ class Episode:
             has_column = "columns_not_as_signed" in run.said or any("remark" in row for row in rows)
             is_served = self.combination.store == "lossy" and has_column
             self.oracle.expect(not is_served, "a blocked file is served", "fetch", rows)
-        if self._last_built and self._has_fault_started:
+        if self._last_built and self.injected:
             self._build_renamed_model()
 
     def _check_read(self, operation: str, run: RunResult, rows: list[dict], *, is_sent_now: bool) -> None:

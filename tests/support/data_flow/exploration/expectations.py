@@ -24,6 +24,7 @@ from data_flow.oracle import PEOPLE, PSEUDONYM, Oracle, build_person_row
 
 WITHHELD_COLUMNS = {"drop": "email", "class_rule": "diagnosis", "allowlist": "email", "mask": "surname"}
 LIST_FILTERS = frozenset({"opt_out", "consent"})
+ROW_FILTERS = LIST_FILTERS | {"flag", "min_group"}
 MIN_GROUP_SIZE = 2
 
 
@@ -121,6 +122,16 @@ class ExportOracle:
             is_same = _normalize(row.get(name)) == _normalize(value)
             detail = f"{value!r} became {row.get(name)!r}"
             self.oracle.expect(is_same, "an allowed value changes", f"{name} in {place}", detail)
+
+    def check_retained_rows(self, rows: list[dict], place: str) -> None:
+        """Check the earlier rows to which a step has appended, which are now part of a governed version.
+
+        Row filters apply only to new rows, but all other restrictions apply to the whole table.
+        """
+        retained = replace(self.current, restrictions=self.current.restrictions - ROW_FILTERS)
+        self.check_text(rows, place, retained)
+        for row in rows:
+            self.writes.setdefault(row.get("batch"), retained)
 
     def check_delivered_rows(self, rows: list[dict], place: str, *, is_sent_now: bool) -> None:
         """Check that the rows that a reader has received come from a governed write, and comply with its rules.
