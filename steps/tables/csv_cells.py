@@ -64,6 +64,8 @@ _NUMBER: Final = (
 """Matches a number as programs write it. `01067` and `1E10` are treated as codes, because no program writes numbers
 that way.
 """
+_SHORT_NUMBER: Final = r"^-?[0-9.]{1,15}$"
+"""Matches a number with so few digits that a float doesn't round it."""
 _PHONE_LIKE: Final = r"^\s*\+[0-9]+\s*$"
 _NEGATIVE_OR_FRACTION: Final = r"^\s*(-[0-9.]|[+]?[0-9]*\.[0-9])"
 """Matches a negative number or a fraction. `+4922147800` is treated as a phone number unless its column has such a
@@ -584,6 +586,8 @@ def _parse_decimals_or_times(texts: Any, *, force_decimal: bool) -> Any:
 
     Unless `force_decimal` is true, numbers are parsed as decimals only if floats would round them.
     """
+    if not force_decimal and pc.all(pc.match_substring_regex(texts, _SHORT_NUMBER)).as_py():
+        return None
     with contextlib.suppress(InvalidOperation):
         numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]
         non_null = [value for value in numbers if value is not None]

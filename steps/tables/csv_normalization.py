@@ -141,8 +141,8 @@ def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
 def convert_to_utf8_with_commas(data: bytes) -> bytes:
     """Convert a CSV file that Comity only inspects to comma-separated UTF-8, with the header in the first row.
 
-    Such a file has no settings. If it is comma-separated, it may therefore have stray quotes or a header that resembles
-    data, which ordinary readers accept too.
+    Such a file has no settings. If it is comma-separated, it may therefore have stray quotes, short rows, or a header
+    that resembles data, which ordinary readers accept too.
 
     Raises:
         `FileFormatError`: if the file's columns can't be determined.
@@ -151,7 +151,7 @@ def convert_to_utf8_with_commas(data: bytes) -> bytes:
     try:
         table = _detect_layout(file, CsvSettings())
     except FileFormatError as exc:
-        if exc.retry is not None or exc.setting == "separator":
+        if exc.setting == "separator":
             raise
         table = _detect_layout(replace(file, is_strict=False), CsvSettings(header=1, units=False))
         if table.file.separator != ",":

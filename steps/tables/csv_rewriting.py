@@ -10,7 +10,9 @@ Importing this module imports pandas and pyarrow.
 from __future__ import annotations
 
 import codecs
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+import numpy as np
 
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, pa, pd, redact_errors
@@ -35,9 +37,7 @@ def rewrite_csv(data: bytes, original: Table, remaining: Table, rows: Any) -> by
     """
     file = _RewrittenFile(data, original, remaining, rows)
     result = file.serialize()
-    # Removing columns changes how others are read only through the header, or by leaving blank lines.
-    has_unquoted_name = any(name[:1] not in ("", '"') for name in file.header)
-    if not len(rows) or (len(rows) == original.num_rows and len(file.header) > 1 and has_unquoted_name):
+    if not len(rows) or (len(rows) == original.num_rows and len(file.header) > 1 and file.has_same_style):
         return result
     before = csv_cells.read_typed_frame(data).iloc[rows]
     expected = {name: before[name] for name in file.copied_names}
@@ -61,19 +61,36 @@ def rewrite_csv(data: bytes, original: Table, remaining: Table, rows: Any) -> by
     return result
 
 
+class _QuotingStyle(NamedTuple):
+    """The properties of a whole CSV file that affect how each of its columns is read."""
+
+    has_only_quoted_names: bool
+    has_unquoted_name: bool
+    is_fully_quoted: bool
+
+
+def _detect_quoting_style(header: list[str], columns: list[Any]) -> _QuotingStyle:
+    has_unquoted_name = any(name[:1] not in ("", '"') for name in header)
+    return _QuotingStyle(
+        all(name.startswith('"') for name in header),
+        has_unquoted_name,
+        not (has_unquoted_name or any(csv_cells.has_regex_match(cells, '^[^"]') for cells in columns)),
+    )
+
+
 class _RewrittenFile:
     """The header and cells of the new file, including their quotes.
 
     Attributes:
         copied_names: the columns whose values are those of the original file.
+        has_same_style: whether both files have the same `_QuotingStyle`. If so, and no rows are removed, each copied
+            column is read as before, unless it is the only column.
     """
 
     def __init__(self, data: bytes, original: Table, remaining: Table, rows: Any) -> None:
         header, self._line_ending = csv_cells.read_verbatim_header(data)
         verbatim = csv_cells.read_verbatim_cells(data, len(header), range(len(header)))
-        is_fully_quoted = all(name[:1] in ("", '"') for name in header) and not any(
-            csv_cells.has_regex_match(cells, '^[^"]') for cells in verbatim
-        )
+        style = _detect_quoting_style(header, verbatim)
         quoted_names = csv_cells.get_quoted_columns(original)
         self._byte_order_mark = codecs.BOM_UTF8 if data.startswith(codecs.BOM_UTF8) else b""
         self._blank_line = '""'
@@ -90,7 +107,8 @@ class _RewrittenFile:
             else:
                 # Quote all new values alike, because the quotes of a replaced cell could reveal something about it.
                 is_text = name in quoted_names and not pa.types.is_integer(column.type)
-                self._cells.append(csv_cells.quote_cells(column, is_quoted=is_text or is_fully_quoted))
+                self._cells.append(csv_cells.quote_cells(column, is_quoted=is_text or style.is_fully_quoted))
+        self.has_same_style = _detect_quoting_style(self.header, self._cells) == style
 
     def serialize(self) -> bytes:
         return self._byte_order_mark + csv_cells.join_into_csv(
@@ -127,4 +145,4 @@ def _infer_kind(values: Any) -> str:
 
 def _is_read_alike(before: Any, after: Any) -> bool:
     """Check whether two readings of the same cells have the same missing values and the same kind of other values."""
-    return before.isna().tolist() == after.isna().tolist() and _infer_kind(before) == _infer_kind(after)
+    return np.array_equal(before.isna(), after.isna()) and _infer_kind(before) == _infer_kind(after)

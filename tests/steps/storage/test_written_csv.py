@@ -151,7 +151,7 @@ def test_random_file_reads_back_as_it_does_without_the_rule(tmp_path: Path, seed
     generator = random.Random(seed)
     for _ in range(10):
         separator, quote = generator.choice(",,;\t"), generator.choice(['"', ""])
-        flags = generator.choices(["no", "yes"], k=4)
+        flags = generator.choices(["no", generator.choice(["no", "yes"])], k=4)
         columns = [[f"{quote}{cell}{quote}" for cell in ("secret", *flags)]]
         for name in "abc"[: generator.randint(1, 3)]:
             header = generator.choice([name, f'"{name}"'])
@@ -237,6 +237,14 @@ def test_inspection_finds_the_columns_that_other_readers_find(tmp_path: Path, te
     assert table is not None
     assert list(table.names) == ["ward", "note"]
     assert [part["ward"].to_pylist() for part in table.read_columns(["ward"])] == [["north"]]
+
+
+def test_inspection_finds_a_column_that_appended_rows_lack(tmp_path: Path) -> None:
+    path = tmp_path / "rows.csv"
+    path.write_text("ward,days,secret\nnorth,1,asthma\n" + "south,2\n" * 5)
+    table = inspect_table_path(path)
+    assert table is not None
+    assert list(table.names) == ["ward", "days", "secret"]
 
 
 def test_nan_stays_distinct_from_null(tmp_path: Path) -> None:
