@@ -530,6 +530,8 @@ def _format_cells(column: Any, texts: Any) -> Any:
         return _quote_all_cells(column)
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
         return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
+    if pa.types.is_interval(kind) and column.null_count < len(column):
+        raise TypeError("calendar intervals have no CSV format")
     if pa.types.is_floating(kind):
         return pc.if_else(pc.is_nan(column.cast(pa.float64())), _NAN_STRINGS[0], texts)
     if _is_temporal_or_decimal(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):

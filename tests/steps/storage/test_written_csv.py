@@ -268,6 +268,13 @@ def test_partition_with_only_nulls_does_not_change_the_other_partitions() -> Non
     assert joined.to_pylist() == table.to_pylist()[::-1]
 
 
+def test_error_for_calendar_intervals_identifies_the_column() -> None:
+    table = pa.table({"n": [1], "wait": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
+    with pytest.raises(UnwritableError) as caught:
+        serialize_table(table, "csv")
+    assert caught.value.cause.parameters == {"column": "wait"}
+
+
 def test_numbers_that_r_writes_as_words_are_read() -> None:
     assert read_values(b'"x","y"\n1.5,Inf\nNaN,2\n') == {"x": [1.5, None], "y": [math.inf, 2]}
 
