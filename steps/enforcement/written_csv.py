@@ -73,7 +73,7 @@ def require_no_merged_columns(cells: Table, permitted: PermittedOutput) -> None:
     for candidate in candidates:
         parts.update(part.strip(' "') for part in candidate)
     # A permit that lists its columns allows no other, so only a permit that withholds columns by name is at risk.
-    withheld = set() if permitted.columns else parts.difference(permitted.filter_allowed_columns(parts))
+    withheld = set[str]() if permitted.columns else parts.difference(permitted.filter_allowed_columns(parts))
     if permitted.filter_allowed_columns([name]) and (withheld or find_replaced_columns(parts, permitted)):
         raise FileFormatError(
             "The CSV file was read as a single column, but seems to contain a column that the permit restricts.",

@@ -99,7 +99,7 @@ class _RewrittenFile:
         self.header: list[str] = []
         self.copied_names: list[str] = []
         for name, column in zip(remaining.column_names, remaining.columns, strict=True):
-            position = original.schema.get_field_index(name)
+            position = int(original.schema.get_field_index(name))
             self.header.append(header[position])
             if column.equals(original.column(position).take(rows)):
                 self.copied_names.append(name)
