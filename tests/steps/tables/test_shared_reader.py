@@ -47,6 +47,7 @@ READERS = {
     "steps/share_checks/file_metadata.py": "decodes only the footer's copy of the Arrow schema",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
+    "steps/engines/postgresql_rows.py": "parses the rows that a database server has formatted, not a file",
     "steps/dbt/discovery.py": "the first line of a seed, as dbt reads it",
 }
 
