@@ -52,6 +52,7 @@ WITH_OBLIGATIONS = [name for name in RESTRICTED if name not in ("drop", "keep")]
 POLARS = ["polars", "lazy"]
 STREAMING = ["batches", "relation", "agent"]
 NESTED = ["levels", "numbers", "vector", "record"]
+ALL = [*CONTROLS, *COLUMNS]
 ENUMS = ["level", "levels"]
 
 CONVERSIONS = [
@@ -75,13 +76,15 @@ CONVERSIONS = [
         "DuckDB intervals", Effect.REFUSED, ["wait"], [*PARQUET, *DUCKDB, "csv"], writers=["relation"]
     ),
     Conversion("Times in seconds", Effect.RETYPED, ["seconds"], readers=STREAMING),
+    Conversion("Empty pandas tables", Effect.UNTYPED, ALL, [*PARQUET, *DUCKDB], writers=["pandas"]),
     Conversion("Lists, structs, and durations", Effect.REFUSED, [*NESTED, "wait"], DUCKDB),
     Conversion("Numbers", Effect.RETYPED, ["small", "unsigned", "single", "amount", "price"], ["csv"]),
     Conversion("Times", Effect.RETYPED, ["seconds", "nanos", "zoned", "clock", "wait"], ["csv"]),
     Conversion("Categories", Effect.UNORDERED, CATEGORIES, ["csv"]),
     Conversion("Lists, structs, and bytes", Effect.TEXT, [*NESTED, "raw"], ["csv"]),
-    Conversion("Columns without values", Effect.UNTYPED, [*CONTROLS, *COLUMNS], ["csv"]),
-    Conversion("Database tables", Effect.UNTYPED, [*CONTROLS, *COLUMNS], ["sqlite", "snowflake"]),
+    Conversion("Columns without values", Effect.UNTYPED, ALL, ["csv"]),
+    Conversion("Database tables", Effect.UNTYPED, ALL, ["sqlite", "snowflake"]),
+    Conversion("Database tables", Effect.UNTYPED, ALL, ENGINES, readers=["pandas"]),
     Conversion("Enums in a query", Effect.WARNED, ENUMS, ["duckdb_engine"], WITH_OBLIGATIONS),
     Conversion("Database tables", Effect.RETYPED, ["zoned", "wait"], ENGINES),
     Conversion("Database tables", Effect.RETYPED, ["amount"], ["postgresql"]),
@@ -97,6 +100,7 @@ CONVERSIONS = [
     ),
     Conversion("Database tables", Effect.UNREADABLE, ["wait"], ["duckdb_engine"], readers=POLARS),
     Conversion("Agent queries", Effect.RETYPED, ["zoned"], readers=["agent"]),
+    Conversion("Agent queries", Effect.UNTYPED, ["wait"], readers=["agent"]),
     Conversion("Agent queries", Effect.UNORDERED, ["color"], readers=["agent"]),
 ]
 
