@@ -14,12 +14,11 @@ original SQL type.
 from __future__ import annotations
 
 import functools
-import graphlib
 import importlib
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import count, pairwise
+from itertools import count
 from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
@@ -30,6 +29,7 @@ from comity.steps.agent_queries.sandbox_types import (
 )
 from comity.steps.tables.arrow import Table, convert_to_arrow, get_child_fields, pa, pc, pd, redact_errors
 from comity.steps.tables.batches import BatchedTable
+from comity.steps.tables.category_order import merge_category_orders
 from comity.steps.tables.data_frames import PANDAS, with_default_pandas_kind
 from comity.steps.tables.duckdb_types import (
     ENUM,
@@ -290,7 +290,7 @@ class ExtractTypeConverter:
                 f"It has more than {CATEGORIES_MAX} ordered categories, or a category that contains a null"
                 " byte. Convert it to a string column"
             )
-        elif (order := _merge_category_orders(self._category_orders[leaf], used_categories)) is None:
+        elif (order := merge_category_orders(self._category_orders[leaf], used_categories)) is None:
             reason = (
                 "Its partitions do not determine a single order for its categories. Use the same categories"
                 " in every partition"
@@ -464,26 +464,6 @@ def _fits_int64(array: Any) -> bool:
     except pa.ArrowInvalid:
         return False
     return True
-
-
-def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set[str]) -> list[str] | None:
-    """Merge the category orders of several partitions into a single order of `used_categories`.
-
-    Return `None` if the orders contradict each other, or if they allow more than one merged order.
-    """
-    sorter = graphlib.TopologicalSorter[str](dict.fromkeys(used_categories, ()))
-    for order in orders:
-        for before, after in pairwise(category for category in order if category in used_categories):
-            sorter.add(after, before)
-    merged: list[str] = []
-    try:
-        sorter.prepare()
-    except graphlib.CycleError:
-        return None
-    while len(ready := sorter.get_ready()) == 1:
-        merged += ready
-        sorter.done(*ready)
-    return None if ready else merged
 
 
 def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[int]) -> str:

@@ -139,7 +139,7 @@ def _write_permitted_tables(
         if output.permitted.obligations and len(table.partitions) > 1:
             # Combine the partitions first, because a group of rows can span partitions.
             values = iter([concatenate_partitions(values)])
-        for value in values:
+        for value in _skip_empty_partitions(values):
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
             permitted_rows = apply_permit_to_table(value, output.permitted, [*table.met, *table.met_groups])
             with Path(files[-1]).open("xb") as file:
@@ -207,6 +207,21 @@ def read_partition(
         or "it was not found in any `data` path under [agents] in node.toml"
     )
     raise DataUnreadableError(unescape_asset_names(table.asset), detail)
+
+
+def _skip_empty_partitions(values: Iterator[Any]) -> Iterator[Any]:
+    """Yield the partitions that have rows, or the last partition if none does.
+
+    An empty pandas partition stores its untyped columns as strings, which would turn the others' values into strings.
+    """
+    last = None
+    has_rows = False
+    for last in values:
+        if isinstance(last, pa.RecordBatchReader) or len(last):
+            has_rows = True
+            yield last
+    if not has_rows and last is not None:
+        yield last
 
 
 def concatenate_partitions(values: Iterator[object]) -> object:
