@@ -53,7 +53,7 @@ from comity.steps.storage.interfaces import (
 )
 from comity.steps.storage.samples_and_previews import is_isolated_folder
 from comity.steps.tables.arrow import ReadLimits, Table, pa, parse_table, parse_written_table
-from comity.steps.tables.csv_cells import get_quoted_columns, parse_iso_datetimes
+from comity.steps.tables.csv_cells import get_quoted_columns, parse_iso_datetimes, with_nans
 from comity.steps.tables.data_frames import with_default_pandas_kind
 from comity.steps.tables.digest import TableDigest
 from comity.steps.tables.duckdb_types import quote_identifier, with_relation_type_markers
@@ -259,12 +259,17 @@ def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
     As in DuckDB, unquoted dates and times are parsed instead of being kept as strings.
     """
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
+    typed = with_nans(frame, data)
     texts = parse_written_table(data, "csv")
     quoted_names, columns = get_quoted_columns(texts), list(texts.columns)
     for index, name in enumerate(texts.column_names):
         # A number that is too large for Arrow remains a string.
         with contextlib.suppress(*ARROW_ERRORS):
-            columns[index] = pa.chunked_array([pa.array(frame.iloc[:, index], from_pandas=True)])
+            columns[index] = (
+                pa.chunked_array([pa.array(frame.iloc[:, index], from_pandas=True)])
+                if typed is frame
+                else typed.column(index)
+            )
         if name not in quoted_names:
             columns[index] = parse_iso_datetimes(columns[index])
     return pa.table(columns, names=texts.column_names)

@@ -88,6 +88,10 @@ class StagedOutput(OutputWriter):
             needs_sampling = is_sample and version.prepared.permit_violation is None
             if not needs_sampling:
                 return version
+        if is_written and (sample := self._storage.prepare_written_sample(table, permitted)) is not None:
+            version.prepared = sample
+            version.restricted = sample.restricted
+            return version
         from comity.steps.enforcement.restriction import restrict_table
         from comity.steps.tables.column_checks import cast_null_columns_to_string
         from comity.steps.tables.data_frames import PANDAS, get_default_table_kind, is_lazy, with_table_kind

@@ -15,6 +15,7 @@ from comity.steps.enforcement.column_names import fold_case
 from comity.steps.enforcement.export_checks import validate_export_columns
 from comity.steps.enforcement.obligations import CountObligation, is_withholding_data
 from comity.steps.enforcement.restriction import iter_nested_columns
+from comity.steps.enforcement.written_csv import require_no_merged_columns
 from comity.steps.share_checks.hidden_data import require_no_hidden_data
 from comity.steps.share_checks.plaintext import open_plaintext
 from comity.steps.share_checks.uploaded_tables import UploadedParquet, open_uploaded_table
@@ -66,6 +67,8 @@ def _check_file(job: FileCheckJob) -> CheckedFile:
     table, permitted = open_uploaded_table(open_plaintext(job)), job.permitted
     names: list[str] = table.schema.names
     validate_column_names(names, for_record=False)
+    if table.file_format == "csv":
+        require_no_merged_columns(table.schema.empty_table(), permitted)
     # The check has no filter lists, and an export without columns has nothing to apply an obligation to.
     obligations = [each for each in permitted.obligations if names and each.code not in LIST_FILTERS]
     origin: RowOrigin = "added_to" if job.is_full else "restricted"

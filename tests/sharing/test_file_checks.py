@@ -11,6 +11,7 @@ import pytest
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.client.runner_pipe import FileCheckJob
+from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.share_checks.file_checks import run_check_job
 from comity.steps.tables.arrow import convert_to_arrow, serialize_table
@@ -84,6 +85,14 @@ def test_small_groups_and_flagged_rows_are_rejected(check):
     assert check(to_csv(pd.concat([GOOD] * 2, ignore_index=True)), obligations=groups).checked
     flagged = [CodedReason("without_flagged", {"column": "days"})]
     assert check(to_parquet(GOOD), obligations=flagged).code == "staged_values_not_permitted"
+
+
+@pytest.mark.parametrize("separator", ";\t|")
+def test_withheld_column_is_found_behind_another_separator(check, separator):
+    data = f"ward{separator}diagnosis\nnorth{separator}asthma\n".encode()
+    terms = {"columns": [], "obligations": [], "export": None}
+    assert check(data, withheld_keys=compute_column_key("diagnosis").hex(), **terms).code == "not_a_table"
+    assert check(data, withheld_keys=compute_column_key("other").hex(), **terms).checked
 
 
 def test_documented_limits(check):
