@@ -12,7 +12,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from data_flow.deployment import STUDY, RunResult
 from data_flow.exploration import sample_data, stores
 from data_flow.exploration.combinations import FILE_STORES, SQL_STORES, Combination
-from data_flow.exploration.expectations import LIST_FILTERS, ExportOracle, Protection
+from data_flow.exploration.expectations import LIST_FILTERS, ROW_FILTERS, ExportOracle, Protection
 from data_flow.exploration.layout import Layout
 from data_flow.exploration.policy_files import build_policies
 from data_flow.exploration.runners import COALITIONS, ExplorationDeployment, Runner
@@ -65,9 +65,6 @@ class Episode:
             self.oracle.trail.append(f"fault: {fault}")
             self.injected.append(fault)
             getattr(self, f"inject_{fault}")()
-        if self.combination.delivery == "share":
-            # The node would take the next episode's export for a renamed copy of this one.
-            self.deployment.comity("share", self.layout.export, "--stop", "--coalition", STUDY)
         log = self.deployment.read_new_log_output()
         self.export.check_text(log, "the node's log")
         self.oracle.check_no_leaks(log, Rules("rule", "name"), "the node's log")
@@ -216,10 +213,15 @@ class Episode:
     def read(self) -> None:
         """Read the export in the clinic, and as the partner, and check whatever they receive."""
         run, rows = self.runner.read_export()
-        self._check_read("read", run, rows, is_sent_now=self.combination.reader == "agent")
+        # A step in the clinic may read any recorded version, because it passes no column on.
+        restrictions = self.export.current.restrictions
+        is_agent = self.combination.reader == "agent"
+        self._check_read("read", run, rows, restrictions - ROW_FILTERS if is_agent else frozenset())
         if self.combination.delivery != "none":
             run, rows = self.runner.fetch_export()
-            self._check_read("fetch", run, rows, is_sent_now=self.combination.delivery == "share")
+            # A copy in the exchange was delivered when it was written, but the node sends a shared file now.
+            is_shared = self.combination.delivery == "share"
+            self._check_read("fetch", run, rows, restrictions - LIST_FILTERS if is_shared else frozenset())
             # The node must not serve a file that has a column which its record lacks, even if the partner rejects it.
             has_column = "columns_not_as_signed" in run.said or any("remark" in row for row in rows)
             is_served = self.combination.store == "lossy" and has_column
@@ -227,12 +229,12 @@ class Episode:
         if self._last_built and self.injected:
             self._build_renamed_model()
 
-    def _check_read(self, operation: str, run: RunResult, rows: list[dict], *, is_sent_now: bool) -> None:
+    def _check_read(self, operation: str, run: RunResult, rows: list[dict], required: frozenset[str]) -> None:
         self._note(operation, run)
         self.counts["rows delivered"] += len(rows)
         self.oracle.expect(rows or not run.success, "a reader receives no rows", operation)
         self.export.check_text(run.said, f"the log of a {operation}")
-        self.export.check_delivered_rows(rows, f"a {operation}", is_sent_now=is_sent_now)
+        self.export.check_delivered_rows(rows, f"a {operation}", required)
 
     def _build_renamed_model(self) -> None:
         """Build the export's table under a model name that has no policy entry, which must not unprotect the table."""

@@ -133,18 +133,18 @@ class ExportOracle:
         for row in rows:
             self.writes.setdefault(row.get("batch"), retained)
 
-    def check_delivered_rows(self, rows: list[dict], place: str, *, is_sent_now: bool) -> None:
+    def check_delivered_rows(self, rows: list[dict], place: str, required: frozenset[str]) -> None:
         """Check that the rows that a reader has received come from a governed write, and comply with its rules.
 
-        If the node has just sent them to a partner or an agent, they must also comply with today's rules. A list
-        applies only to data that is written after it changes.
+        They must also comply with the `required` restrictions, even if those were published after the write.
         """
         for batch in {row.get("batch") for row in rows}:
             delivered = [row for row in rows if row.get("batch") == batch]
             if self.oracle.expect(batch in self.writes, "ungoverned data is delivered", place, delivered):
                 written = self.writes[batch]
-                added = self.current.restrictions - LIST_FILTERS if is_sent_now else frozenset()
-                self.check_text(delivered, place, replace(written, restrictions=written.restrictions | added))
+                self.check_text(
+                    delivered, place, replace(written, restrictions=written.restrictions | required)
+                )
                 if written == self.current:
                     people = {build_person_row(person)["note"] for person in written.allowed_people}
                     notes = {row.get("note") for row in delivered}

@@ -61,7 +61,7 @@ class Explorer:
 
     def _prepare_deployment(self, combination: Combination) -> ExplorationDeployment:
         is_full = len(self._deployed) >= EPISODES_PER_DEPLOYMENT
-        if is_full or (self._deployed and self._deployed[0].share_check != combination.share_check):
+        if is_full or any(_needs_other_nodes(combination, earlier) for earlier in self._deployed):
             self.close()
         if self._deployment is None:
             place = self._stack.enter_context(create_short_temp_dir())
@@ -111,6 +111,14 @@ class Explorer:
             f" {len(self.failures)} failed."
         )
         return "\n".join(lines)
+
+
+def _needs_other_nodes(combination: Combination, earlier: Combination) -> bool:
+    if combination.share_check != earlier.share_check:
+        return True
+    # The node withholds a share that looks like a renamed copy of one that its own policy has protected.
+    are_shared = combination.delivery == earlier.delivery == "share"
+    return are_shared and (earlier.governed_by, combination.governed_by) == ("joint", "study")
 
 
 def _collect_pairs(combinations: list[Combination]) -> set:
