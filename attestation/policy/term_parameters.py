@@ -72,7 +72,8 @@ class UnknownParameter:
 
 def iter_unknown_parameters(rule: Rule) -> Iterator[UnknownParameter]:
     """Yield the unknown parameters of a rule's built-in needs and obligations. A custom one may have any parameter."""
-    for term in (*rule.effects.needs, *rule.effects.obliges):
+    terms: list[Need | Obligation] = [*rule.effects.needs, *rule.effects.obliges]
+    for term in terms:
         accepted = (NEED_PARAMETERS if isinstance(term, Need) else OBLIGATION_PARAMETERS).get(term.code)
         for name in term.parameters:
             if accepted is not None and name not in accepted:

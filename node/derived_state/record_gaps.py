@@ -84,7 +84,7 @@ def find_record_gaps(
         return []
     if not core.coalitions.node_state.is_available and _needs_facts(core, version):
         # Released clients reject unknown kinds, so this uses the kind of gap that can't be ruled out.
-        kind = "view_source" if version.body.content.bound_by else "lost_write"
+        kind: GapKind = "view_source" if version.body.content.bound_by else "lost_write"
         return [describe_unreadable_facts(core, version, kind)]
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [describe_gap(core, version, kind) for kind in overwrites]

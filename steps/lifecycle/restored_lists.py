@@ -25,7 +25,8 @@ def find_list_in_stores(
     """Look for a list in a step's stores or, if it has none, in the default store."""
     path = split_asset_name(unescape_asset_names(name))
     states = set[ListState]()
-    for store in list(stores) or [None]:
+    candidates: list[Store | None] = list(stores)
+    for store in candidates or [None]:
         with suppress(ConfigError):
             asset = resolve_store_option(store).get_input_asset(name, path)
             states.add(compare_stored_list(client, response, asset))
