@@ -326,6 +326,15 @@ class Gate:
         """Return the step if it runs in audit mode, and otherwise `None`."""
         return self._get_cached_decision(context).audit_step
 
+    @raise_as_dagster_failures()
+    def on_outputs_stored(self, context: StepExecutionContext) -> None:
+        """Record the models that dbt has built, but for which the step's function yielded no output."""
+        step = self._get_cached_decision(context).step
+        if step is not None and step.dbt is not None:
+            from comity.dagster_bridge.gate.unreported_models import record_unreported_models
+
+            record_unreported_models(step, step.dbt, context)
+
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Report a step's failure or local refusal to the node for `comity why`, and update the run's outcome tag."""
         # An error here must not hide the step's own error.
@@ -334,6 +343,8 @@ class Gate:
         step = self._get_cached_decision(context).step
         if isinstance(error, GovernanceFailure):
             shorten_traceback(error)
+        with contextlib.suppress(Exception):
+            self.on_outputs_stored(context)
         with contextlib.suppress(Exception):
             self._report_failure(context, step, error)
 

@@ -48,6 +48,7 @@ from comity.dagster_bridge.introspection.version_check import (
     DBT_VERSION,
     EXECUTE_IN_CHILD,
     FETCH_INPUT_VERSIONS,
+    ITER_RESULTS,
     LOAD_INPUT,
     LOG_EVENT,
     LOG_MATERIALIZATION,
@@ -86,6 +87,10 @@ class ComputeGate(Protocol):
 
     def filter_event(self, context: StepExecutionContext, event: object) -> object:
         """Return the part of a step's event that Dagster may see, or raise an error if it may see nothing."""
+        ...
+
+    def on_outputs_stored(self, context: StepExecutionContext) -> None:
+        """Handle the end of a step's function, after all of its outputs have been stored."""
         ...
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
@@ -535,6 +540,17 @@ def install_step_hooks(stores: StorageHooks) -> None:
         yield from say(step_context=step_context, output_context=output_context, output=output, **others)
 
     _install_metadata_order_hook(stores)
+    _install_result_hooks()
+
+
+def _install_result_hooks() -> None:
+    """Patch the functions through which a step reports an event, finishes, or fails."""
+
+    @patch_function(execute_step, ITER_RESULTS)
+    def iter_results(iterate: Any, context: StepExecutionContext, results: Any) -> Iterator[Any]:
+        yield from iterate(context, results)
+        if (gate := get_op_gate(context.op_def)) is not None:
+            gate.on_outputs_stored(context)
 
     @patch_function(dg.OpExecutionContext, LOG_EVENT)
     def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:

@@ -25,6 +25,8 @@ LOAD_INPUT: Final = "_load_input_with_input_manager"
 """The only function through which Dagster calls an IO manager or input manager to load a step's input."""
 TYPE_CHECK_OUTPUT: Final = "_type_check_and_store_output"
 """The only function that receives each step output with all of its metadata before the event log does."""
+ITER_RESULTS: Final = "_step_output_error_checked_user_event_sequence"
+"""The generator from which a step takes its function's results. It ends after the last of them has been stored."""
 STORE_OUTPUT: Final = "_store_output"
 """The only function through which Dagster stores a step's output."""
 BUILD_ASSET_EVENTS: Final = "_get_output_asset_events"
@@ -88,6 +90,7 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster._core.execution.plan.inputs": {LOAD_INPUT: 2},
     "dagster._core.execution.plan.execute_step": {
         TYPE_CHECK_OUTPUT: 2,
+        ITER_RESULTS: 2,
         STORE_OUTPUT: 3,
         LOG_MATERIALIZATION: 5,
     },

@@ -64,6 +64,7 @@ class DbtModels:
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
         self.ids = ids
         self._earlier_inputs: dict[tuple[str, str], int] = {}
+        self._prepared: set[str] = set()
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = ModelResultsFile(self._folder / "results.jsonl")
@@ -149,10 +150,20 @@ class DbtModels:
         """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
         return self._results.read_latest().get(self.ids[name])
 
+    def list_unreported_builds(self) -> dict[str, ModelResult]:
+        """Return the models that dbt has built but `prepare_output` hasn't received, in the order of their builds."""
+        names = {model: name for name, model in self.ids.items()}
+        return {
+            names[model]: result
+            for model, result in self._results.read_latest().items()
+            if model in self.plan.models and model not in self._prepared and result.problem is None
+        }
+
     def prepare_output(
         self, step: StepLifecycle, slots: Sequence[AssetPartition], build_result: ModelResult
     ) -> DbtModelOutput:
         """Report a built model's warnings and columns, and return the writer that records the model."""
+        self._prepared.add(build_result.model)
         for warning in build_result.warnings:
             step.client.warn(warning)
         if build_result.set_aside:

@@ -234,6 +234,21 @@ def test_versioned_model_keeps_its_protection_until_an_exact_entry_decides(shop,
         assert shop.query("from prod_agency.feed order by id") == MASKED_ROWS
 
 
+@pytest.mark.parametrize("has_failing_model", [False, True])
+def test_model_that_dagster_does_not_see_is_recorded_and_protected(shop, has_failing_model):
+    shop.write({"models/broken.sql": "select missing from {{ ref('feed') }}"} if has_failing_model else {})
+    shop.set_policy()
+    models = ["people", "agency/feed", "broken"] if has_failing_model else ["people", "agency/feed"]
+
+    assert shop.run(*models, command="run --quiet") is not has_failing_model, shop.log
+    assert shop.run("send"), shop.log
+    assert shop.sent == MASKED_ROWS
+
+    shop.write({"models/versions.yml": "models: [{name: feed, versions: [{v: 1, config: {alias: feed}}]}]"})
+    assert not shop.run("feed")
+    assert shop.query("from prod_agency.feed order by id") == MASKED_ROWS
+
+
 def test_report_tells_a_skipped_model_from_the_one_that_failed(shop):
     shop.set_policy()
     shop.query("drop table raw")
