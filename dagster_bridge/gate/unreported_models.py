@@ -1,7 +1,7 @@
 """Records the dbt models that a step built without yielding an output for them.
 
-`dagster-dbt` learns of a model from dbt's log, so it yields nothing with `--quiet`, or after the step stops reading that
-log. Without a record, no step could read the model, and the node wouldn't protect its table.
+`dagster-dbt` learns of a model from dbt's log, so it yields nothing with `--quiet`, or after the step stops reading
+that log. Without a record, no step could read the model, and the node wouldn't protect its table.
 """
 
 from __future__ import annotations

@@ -37,6 +37,8 @@ BATCH_ROWS: Final = 50_000
 """The number of rows or distinct values to load into Python at a time."""
 DECIMAL_DIGITS_MAX: Final = 38
 """The precision of the largest decimal type that Arrow, DuckDB, and Polars share. Longer numbers are read as text."""
+NUMBERS_AS_TEXT: Final = {b"comity.numbers": b"text"}
+"""The Arrow field metadata of a column whose numbers had to be read as text."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
 """The prefixes of the reasons that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from comity.steps.engines.engine_base import DECIMAL_DIGITS_MAX, Engine
+from comity.steps.engines.engine_base import DECIMAL_DIGITS_MAX, NUMBERS_AS_TEXT, Engine
 from comity.steps.engines.postgresql_values import parse_values
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.duckdb_types import TYPE_MARKERS_KEY
@@ -97,6 +97,9 @@ def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[Declared
         if engine.get_type_family(column.type_name) == "nested" and not column.type_name.startswith("json")
     }
     schema = empty.schema.with_metadata({TYPE_MARKERS_KEY: json.dumps(markers)} if markers else {})
+    for position, column in enumerate(columns):
+        if column.type_name == "numeric" and schema.types[position] == pa.string():
+            schema = schema.set(position, schema.field(position).with_metadata(NUMBERS_AS_TEXT))
     # The nulls separate the row's parentheses from its first and last values.
     cells = ", ".join(["null", *(plan.expression for plan in plans), "null"])
     chunks = _iter_chunks(engine, f"select row({cells})::text from {rows} comity_rows")

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 
-from comity.steps.engines.engine_base import ClientTypes
+from comity.steps.engines.engine_base import NUMBERS_AS_TEXT, ClientTypes
 from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pc, pd
 from comity.steps.tables.data_frames import (
     ARROW,
@@ -46,22 +47,26 @@ def convert_engine_tables(
         `UnwritableError`: if a requested column is missing, or the requested kind can't represent its values.
     """
     selection = RequestedTableType(ARROW, by_partition=False, columns=requested.columns)
-    if len(tables) == 1:
-        table: Table = selection.convert_table(convert_to_arrow(tables[0]))
-    else:
-        table = selection.combine_partitions(_align_text_columns(tables))
+    numbers_as_text = _list_numbers_as_text(tables)
+    parts = [_cast_to_text(convert_to_arrow(part), numbers_as_text) for part in tables]
+    table: Table = (
+        selection.convert_table(parts[0]) if len(parts) == 1 else selection.combine_partitions(parts)
+    )
     if client_types == "driver" and requested.kind != RELATION:
         table = _map_table_leaves(table, _convert_to_driver_type)
     if requested.kind in (POLARS, POLARS_LAZY):
-        for field in table.schema:
-            if any(map(pa.types.is_interval, list_leaf_types(field.type))):
-                raise _build_unsupported_column_error("Polars", field.name)
+        for position, name in enumerate(table.column_names):
+            column = _map_column_leaves(table.column(position), partial(_convert_to_polars_type, name))
+            table = table.set_column(position, name, column)
     if requested.kind != PANDAS:
         return convert_to_kind(table, requested.kind or ARROW)
     columns: dict[str, Any] = {}
     for name in table.column_names:
         try:
-            columns[name] = _convert_to_series(table.column(name), client_types)
+            if name in numbers_as_text:
+                columns[name] = _parse_numbers(table.column(name))
+            else:
+                columns[name] = _convert_to_series(table.column(name), client_types)
         except ARROW_ERRORS:
             raise _build_unsupported_column_error("pandas", name) from None
     return pd.DataFrame(columns, index=pd.RangeIndex(len(table)), copy=False)
@@ -75,18 +80,36 @@ def _build_unsupported_column_error(library: str, name: str) -> UnwritableError:
     return build_unwritable_error("column_not_writable", message, column=name)
 
 
-def _align_text_columns(tables: Sequence[Table]) -> list[Table]:
-    """Convert a numeric column to text in every partition if it had to be read as text in one of them."""
-    text_columns: set[str] = set()
-    for table in filter(len, tables):
-        text_columns.update(field.name for field in table.schema if field.type == pa.string())
-    aligned = list(tables)
-    for index, table in enumerate(tables):
-        for position, field in enumerate(table.schema):
-            if field.name in text_columns and pa.types.is_decimal(field.type):
-                texts = table.column(position).cast(pa.string())
-                aligned[index] = aligned[index].set_column(position, field.name, texts)
-    return aligned
+def _list_numbers_as_text(tables: Sequence[Table]) -> set[str]:
+    """Return the columns of numbers that had to be read as text in any of the partitions."""
+    names: set[str] = set()
+    for table in tables:
+        names.update(field.name for field in table.schema if field.metadata == NUMBERS_AS_TEXT)
+    return names
+
+
+def _cast_to_text(table: Table, names: Collection[str]) -> Table:
+    for position, name in enumerate(table.column_names):
+        if name in names:
+            table = table.set_column(position, name, table.column(position).cast(pa.string()))
+    return table
+
+
+def _parse_numbers(texts: Any) -> Any:
+    """Convert numbers from text to a pandas column: floats if they all keep their digits, or else `Decimal` objects."""
+    numbers = [text and Decimal(text) for text in texts.to_pylist()]
+    if all(number.is_nan() or Decimal(repr(float(number))) == number for number in filter(None, numbers)):
+        return pd.Series(numbers, dtype="float64")
+    return pd.Series(numbers, dtype=object)
+
+
+def _convert_to_polars_type(name: str, array: Any) -> Any:
+    """Convert UUIDs to strings, because Polars would take them for bytes. Reject intervals, which it can't import."""
+    if pa.types.is_interval(array.type):
+        raise _build_unsupported_column_error("Polars", name)
+    if array.type == pa.uuid():
+        return pa.array([value and str(value) for value in array.to_pylist()], pa.string())
+    return array
 
 
 def _map_table_leaves(table: Table, convert: Callable[[Any], Any]) -> Table:
@@ -103,7 +126,7 @@ def _map_column_leaves(column: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def _may_need_conversion(kind: Any) -> bool:
-    return bool(pa.types.is_primitive(kind) or pa.types.is_dictionary(kind))
+    return bool(pa.types.is_primitive(kind) or pa.types.is_dictionary(kind) or kind == pa.uuid())
 
 
 def _convert_to_driver_type(array: Any) -> Any:

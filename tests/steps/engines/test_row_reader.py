@@ -207,7 +207,24 @@ def test_partitions_with_different_scales_are_combined_exactly(warehouse):
         "x": [Decimal("0.5"), Decimal("12345678901234567.891")],
         "id": [None, LARGE_ID],
     }
-    assert read_frame(warehouse, "t", "v")["x"].tolist() == ["0.5", "NaN"]
+    pd.testing.assert_series_equal(read_frame(warehouse, "t", "v")["x"], pd.Series([0.5, math.nan], name="x"))
+
+
+def test_pandas_gets_numbers_beyond_38_digits_as_decimals(warehouse):
+    texts = ["30000000000000.5", "0." + "3" * 30]
+    create_column(warehouse, "numeric", *texts)
+
+    assert read_frame(warehouse)["x"].tolist() == [*map(Decimal, texts), None]
+
+
+def test_polars_gets_uuids_as_strings(any_driver):
+    key = str(uuid.uuid4())
+    create_column(any_driver, "uuid", repr(key))
+
+    tables = [read_table(any_driver.table("t"))]
+
+    frame = convert_engine_tables(tables, RequestedTableType(POLARS, False, None), "driver")
+    assert frame["x"].to_list() == [key, None]
 
 
 @pytest.mark.parametrize("dialect", list(parametrize_engines("duckdb", "postgresql")))
