@@ -25,7 +25,7 @@ def describe_unknown_parameters(rules: str, published: Iterable[str] = ()) -> li
     messages: list[str] = []
     for parsed in affected:
         if _list_tokens(parsed) not in unchanged:
-            messages += (unknown.message for unknown in iter_unknown_parameters(parsed.rule))
+            messages += (unknown.problem for unknown in iter_unknown_parameters(parsed.rule))
     return messages
 
 

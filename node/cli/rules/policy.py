@@ -287,7 +287,13 @@ def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool
         hint = f" ({problem['hint']})" if problem["hint"] else ""
         location = f"{value['file']}:{problem['line']}:{problem['column']}"
         out.print(f"{location}: {problem['severity']}: {problem['message']} [{problem['code']}]{hint}")
+    printed: set[tuple[str, str]] = set()
     for row in value["obligations"]:
+        # One setting of a policy entry can compile to several rules with the same obligation.
+        key = (row["pattern"] or row["rule"], row["message"])
+        if key in printed:
+            continue
+        printed.add(key)
         assets = f"matching assets in {row['pattern']}" if row["pattern"] else "the assets it matches"
         out.print(f"{row['rule']}, for {assets}: {row['message']}")
     print_policy_gaps(out, value["left_open"])

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from comity.attestation.policy import term_parameters
+from comity.attestation.policy.lint import lint_rules
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.coalition.rule_parameters import describe_unknown_parameters
 from command_line import run_comity
@@ -52,6 +53,21 @@ def assert_rejected(member, *arguments):
 )
 def test_only_an_unchanged_rule_is_exempt(rules, is_exempt):
     assert len(describe_unknown_parameters(rules, [RULE])) == (0 if is_exempt else 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_rejected"),
+    [
+        *((name, True) for name in ("approvals", "aproval", "apporval", "approve", "code_reviews")),
+        *((name, False) for name in ("legal_approval", "dpo_approval", "site_visit", "timer", "content")),
+    ],
+)
+def test_misspelled_need_is_checked_like_the_built_in_one(name, is_rejected):
+    rule = RULE.replace("approval(", f"{name}(")
+    assert bool(describe_unknown_parameters(rule)) == is_rejected
+    assert any(problem.code == "need_without_effect" for problem in lint_rules(rule)) == is_rejected
+    assert not describe_unknown_parameters(rule, [rule])
+    assert not describe_unknown_parameters(rule.replace(", count=2", ""))
 
 
 @pytest.mark.slow
