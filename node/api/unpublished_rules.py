@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -23,6 +23,7 @@ from comity.node.coalition.governance_files import PolicySource, read_policy
 from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
 from comity.node.coalition.typo_warnings import AssetTypoDetector
 from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
@@ -40,13 +41,14 @@ class _UnpublishedEdit:
     """A policy in a project's files that differs from the coalition's active policy.
 
     The `comparison` field describes the differences. It is `None` if the project's policy has an error or is merely an
-    older published version.
+    older published version. The `unavailable` field is an unavailable coalition that the policy may belong to.
     """
 
     problem: str
     fix: str
     may_stop: bool = False
     comparison: PolicyComparison | None = None
+    unavailable: CoalitionCoverage | None = None
 
 
 class ProjectPolicyChecker:
@@ -69,6 +71,10 @@ class ProjectPolicyChecker:
         - The rules contain an error, or they add protection to one of the step's outputs.
 
         Some steps submit a follow-up intent after they have run. The check is skipped for such an intent.
+
+        Raises:
+            `RequestRefusedError`: with the code `governance_missing`, instead of returning a cause, if the rules may be
+                those of an unavailable coalition.
         """
         if step.follows:
             return [], []
@@ -128,6 +134,8 @@ def _iter_refusal_causes(
         effect = ". ".join(
             islice(_describe_added_protections(core, step, edit.comparison), _LISTED_ASSETS_MAX)
         )
+    if effect and edit.unavailable is not None:
+        raise edit.unavailable.build_unavailable_error()
     if effect:
         yield CodedReason("rules_not_published", message=f"{edit.problem}. {effect}. {edit.fix}")
 
@@ -158,7 +166,25 @@ def _find_unpublished_edits(
             if texts.coalition == (coalition.name if coalition.name in folders else "")
         ]
         if cores and (edit := _compare_with_published(texts, cores)):
-            yield edit
+            yield edit if texts.coalition else _attribute_to_unavailable(edit, texts.path, cores, folders)
+
+
+def _attribute_to_unavailable(
+    edit: _UnpublishedEdit, path: str, cores: Sequence[CoalitionCore], folders: set[str]
+) -> _UnpublishedEdit:
+    """If the project's main policy may belong to an unavailable coalition, report that instead of an edit.
+
+    Publishing the policy in one of the available coalitions, `cores`, would replace that coalition's own rules.
+    """
+    has_own = any(core.is_sole_member for core in cores)
+    for coalition in cores[0].coalitions.unavailable:
+        if coalition.name not in folders and not (coalition.has_partners and has_own):
+            problem = (
+                f"The policy in {path} can't be checked while the coalition {coalition.name} is unavailable"
+            )
+            fix = "Run `comity node doctor` to find out how to repair it"
+            return replace(edit, problem=problem, fix=fix, unavailable=coalition)
+    return edit
 
 
 def _compare_with_published(

@@ -82,6 +82,7 @@ def _merge_coalition_file(
         coverage,
         patterns=coverage.patterns | {rule.pattern for policy in policies for rule in policy.assets},
         domains=coverage.domains | {domain for member in members for domain in member.namespaces},
+        has_partners=len(file.current_members) > 1,
     )
 
 
@@ -103,7 +104,12 @@ class CoverageFileUpdater:
             return
         patterns = frozenset(rule.pattern for bundle in governance.policies for rule in bundle.policy.assets)
         coverage = CoalitionCoverage(
-            core.name, core.coalition.hex(), patterns, frozenset(core.record_set.domains), frozenset()
+            core.name,
+            core.coalition.hex(),
+            patterns,
+            frozenset(core.record_set.domains),
+            frozenset(),
+            has_partners=len(core.record_set.epoch.members) > 1,
         )
         if self._coverage is not None and replace(self._coverage, assets=frozenset()) == coverage:
             return

@@ -94,6 +94,40 @@ def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[st
     }
 
 
+def find_unavailable_alternative(
+    home: NodeDirectory, chosen: bytes | None, *, has_partners: bool
+) -> tuple[str, str] | None:
+    """Return the name and problem of an unavailable coalition that a command may mean instead of `chosen`.
+
+    Some commands default to the only coalition with partners, or the only one without, as `has_partners` specifies. An
+    unavailable coalition of the same kind still counts, or else the command would change a different coalition.
+    """
+    problems = find_coalition_problems(home) if home.has_multiple_coalitions else {}
+    for directory, problem in problems.items():
+        coverage = load_coverage(directory)
+        is_chosen = chosen is not None and coverage.coalition == chosen.hex()
+        if (
+            not is_chosen
+            and coverage.has_partners in (None, has_partners)
+            and not directory.left_marker.exists()
+        ):
+            return problem
+    return None
+
+
+def require_no_unavailable_alternative(
+    home: NodeDirectory, chosen: bytes | None, *, has_partners: bool
+) -> None:
+    """Raise `ConfigError` if a command may be meant for an unavailable coalition instead of its default, `chosen`."""
+    if alternative := find_unavailable_alternative(home, chosen, has_partners=has_partners):
+        name, problem = alternative
+        raise ConfigError(
+            f"This command may be meant for the coalition {name}, which is unavailable:"
+            f" {problem.removesuffix('.')}. To find out how to repair it, run:",
+            command="comity node doctor",
+        )
+
+
 def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMembership]:
     """Return every coalition in a node directory, keyed by its location.
 

@@ -29,6 +29,7 @@ class CoalitionCoverage(msgspec.Struct, frozen=True):
         assets: this organization's assets that have a version in the coalition but match no pattern, or `None` if they
             are unknown.
         problem: why the coalition is unavailable, or an empty string if the node has opened it.
+        has_partners: whether the coalition has more than one member, or `None` if that is unknown.
     """
 
     name: str
@@ -37,6 +38,7 @@ class CoalitionCoverage(msgspec.Struct, frozen=True):
     domains: frozenset[str] = frozenset()
     assets: frozenset[str] | None = None
     problem: str = ""
+    has_partners: bool | None = None
 
     def may_govern(self, asset: str) -> bool:
         """Check whether the coalition may govern a step that reads or writes `asset`. Returns `True` if in doubt."""

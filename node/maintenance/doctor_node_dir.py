@@ -28,6 +28,7 @@ from comity.node.coalition.epoch_signing import decode_epoch, find_node_certific
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.file_verification import verify_coalition_file
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.memberships import find_unavailable_alternative, list_active_memberships
 from comity.node.coalition.name_warnings import check_epoch_policies
 from comity.node.coalition.next_epoch_drafts import get_ballot_key
 from comity.node.maintenance.doctor_findings import (
@@ -500,13 +501,19 @@ def check_unpublished_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
     path = Path(RULES_FOLDER, POLICY_FILE)
     if context.file is None or len(context.file.current_members) > 1 or not path.is_file():
         return
+    # The file may be the policy of another single-member coalition, and publishing it here would replace this one's.
+    if find_unavailable_alternative(context.home, context.file.coalition, has_partners=False):
+        return
     try:
-        active_policies = get_epoch_policies(context.file, context.file.epochs[-1])
+        active_policies = list(get_epoch_policies(context.file, context.file.epochs[-1]).values())
+        for other in list_active_memberships(context.home) if context.home.has_multiple_coalitions else ():
+            if len(other.file.current_members) == 1:
+                active_policies += get_epoch_policies(other.file, other.file.epochs[-1]).values()
         edited = read_policy(path).policy
     except (ConfigError, DecodeError) as exc:
         yield build_warning_finding("policies", str(exc), f"comity policy lint {path}")
         return
-    if not any(map(edited.is_same_as, active_policies.values())):
+    if not any(map(edited.is_same_as, active_policies)):
         text = (
             f"{path} or its rules file differs from the active policy. Edits take effect only after you"
             " publish them."

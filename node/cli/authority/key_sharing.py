@@ -134,7 +134,7 @@ def _select_key_coalition_ids(
     """
     from comity.node.client.coalition_choice import select_coalition
     from comity.node.coalition.epoch_signing import decode_epoch
-    from comity.node.coalition.memberships import list_memberships
+    from comity.node.coalition.memberships import list_memberships, require_no_unavailable_alternative
     from comity.node.node_dir.data_keys import has_only_unscoped_key
 
     joined = [entry for entry in list_memberships(signing.home) if entry.file.epochs]
@@ -145,6 +145,8 @@ def _select_key_coalition_ids(
     selected = select_coalition(
         [entry.summary for entry in (joined if coalition_name else partners or joined)], coalition_name
     )
+    if not coalition_name:
+        require_no_unavailable_alternative(signing.home, bytes.fromhex(selected.coalition), has_partners=True)
     file, ids = next((entry.file for entry in joined if entry.summary == selected), None), list[bytes]()
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)

@@ -53,7 +53,7 @@ from comity.node.coalition.invitation_messages import (
     InviteeRequest,
     SignedCard,
 )
-from comity.node.coalition.memberships import list_active_memberships
+from comity.node.coalition.memberships import list_active_memberships, require_no_unavailable_alternative
 from comity.node.coalition.name_warnings import check_epoch_policies
 from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.coalition.signed_successors import record_signed_draft
@@ -311,6 +311,7 @@ def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> Sig
     ]
     shared = [entry for entry in own_memberships if len(entry.file.current_members) > 1]
     if len(shared) == 1 and not at.coalition:
+        require_no_unavailable_alternative(signing.home, shared[0].file.coalition, has_partners=True)
         signing = signing.with_coalition(shared[0].file.coalition)
     if not shared or len(signing.read_coalition_file().current_members) == 1:
         raise ConfigError(

@@ -26,7 +26,11 @@ from comity.node.cli.rules.policy_outdated_assets import (
     print_outdated_assets,
 )
 from comity.node.cli.terminal.errors import require_confirmation
-from comity.node.cli.terminal.invocation import list_active_coalition_files, read_own_member
+from comity.node.cli.terminal.invocation import (
+    get_running_command,
+    list_active_coalition_files,
+    read_own_member,
+)
 from comity.node.cli.terminal.last_step import fetch_latest_lineage, rebuild_step_request
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, show_lines
@@ -48,6 +52,7 @@ from comity.node.coalition.governance_files import (
     read_taxonomy,
 )
 from comity.node.coalition.initial_policy import TAXONOMY_FILE
+from comity.node.coalition.memberships import find_unavailable_alternative, require_no_unavailable_alternative
 from comity.node.coalition.name_warnings import check_policy_names, find_misspelled_patterns
 from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.coalition.policy_mistakes import (
@@ -169,9 +174,9 @@ def _select_files_to_publish(
     return files, taxonomy_file, concerns
 
 
-def _list_single_member_coalitions(signing: SigningContext) -> list[str]:
+def _list_single_member_coalitions(signing: SigningContext) -> list[bytes]:
     return [
-        file.epochs[0].id.hex()
+        file.epochs[0].id
         for file in list_active_coalition_files(signing.home)
         if len(file.current_members) == 1
     ]
@@ -181,15 +186,20 @@ def with_default_coalition(at: SigningOptions) -> SigningOptions:
     """Return the options with the organization's single-member coalition selected, unless `--coalition` was given."""
     if at.coalition:
         return at
-    own = _list_single_member_coalitions(at.load_signing_context())
+    signing = at.load_signing_context()
+    own = _list_single_member_coalitions(signing)
+    if get_running_command().remote is None:
+        require_no_unavailable_alternative(
+            signing.home, own[0] if len(own) == 1 else None, has_partners=False
+        )
     if len(own) != 1:
         # If the node directory is missing, report that instead.
-        read_own_member(at.load_signing_context())
+        read_own_member(signing)
         raise ConfigError(
             "This node does not have exactly one coalition of its own. Specify a coalition with --coalition"
             " NAME."
         )
-    return replace(at, coalition=own[0])
+    return replace(at, coalition=own[0].hex())
 
 
 def find_project_policy_files(
@@ -213,7 +223,16 @@ def find_project_policy_files(
             f"{path} was not found. Run the command from your project directory, or specify a file with"
             " --policy."
         )
-    if len(current.current_members) > 1 and _list_single_member_coalitions(signing):
+    is_local = get_running_command().remote is None
+    unavailable = is_local and find_unavailable_alternative(
+        signing.home, current.coalition, has_partners=False
+    )
+    if unavailable and len(current.current_members) == 1:
+        raise ConfigError(
+            f"{path} may be the policy of the coalition {unavailable[0]}, which is unavailable. Specify the policy"
+            f" of {current.name} with --policy."
+        )
+    if len(current.current_members) > 1 and (unavailable or _list_single_member_coalitions(signing)):
         remedy = (
             "Get this coalition's policy from its author, and either save it as"
             f" {folder}/{current.name}/{POLICY_FILE} or pass it with --policy"

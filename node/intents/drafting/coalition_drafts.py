@@ -75,7 +75,7 @@ def split_step_request(
     if is_about_existing_data(request):
         realm = realm or predict_environment(first, request.credential, request.ticket)
         request = add_replaced_versions_as_inputs(first, request, realm)
-    if not others:
+    if not others and not first.coalitions.unavailable:
         # With only one coalition, the request needs no splitting.
         return {first: request} if is_governed(first, request) and request.outputs else {}
     step = split_step_by_coalition(

@@ -217,6 +217,10 @@ def split_step_by_coalition(
     fallbacks = [core for core in present if core.is_sole_member] + [
         core for core in present if core in covered
     ]
+    if not all(deciders.values()) and not fallbacks[0].is_sole_member:
+        for unavailable in fallbacks[0].coalitions.unavailable:
+            if not unavailable.has_partners:
+                raise unavailable.build_unavailable_error()
     outputs = {
         asset: replace(output, deciders=frozenset(deciders[asset] or fallbacks[:1]))
         for asset, output in step.outputs.items()

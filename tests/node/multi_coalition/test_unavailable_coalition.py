@@ -11,19 +11,22 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import MaterializationRequest, NodeError, StartRequest
+from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
+from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.errors import StoreError
+from comity.steps.node_access.node_location import read_project_policies
 from command_line import run_comity
 from in_process_nodes import create_signing_context
 from study_coalitions import (
+    INSTITUTE,
     NORTH,
     StudyHarness,
     StudyMember,
@@ -207,3 +210,62 @@ def test_running_node_reports_its_dismissal(here: StudyHarness) -> None:
     run_comity(*shlex.split(left["command"])[1:])
     assert north.step("released").outcome == "execute"
     assert not findings(north, "in study")
+
+
+@pytest.mark.parametrize("damaged_file", ["coalition.toml", "store.sqlite3"])
+@pytest.mark.parametrize("has_partner", [False, True])
+def test_project_policy_is_not_attributed_to_another_coalition(
+    here: StudyHarness,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    damaged_file: str,
+    *,
+    has_partner: bool,
+) -> None:
+    north = here.member(NORTH)
+    settings = north.home / "node.toml"
+    write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
+    policy = build_policy_toml({"*/report": 'open\ndrop = ["name"]'})
+    members = [north, here.member(INSTITUTE)] if has_partner else [north]
+    here.create_coalition("home", [north], policy)
+    here.create_coalition("study", members, build_policy_toml({"*/report": "open", "*/other": "open"}))
+    shutil.copytree(here.write_policy_files("project", policy), tmp_path / "comity")
+    monkeypatch.chdir(tmp_path)
+    doctor = ("node", "doctor", "--home", north.home)
+    assert "policy publish" not in run_comity(*doctor, status=None).output
+    north.stop()
+    (north.home / damaged_file).write_bytes(b"damaged" * 1_000)
+    here.start(north)
+    wait_until_truthy(lambda: north.reader("study").get_status()["votes"])
+
+    policies = read_project_policies(Path())
+    with pytest.raises(NodeError) as raised:
+        north.step("report", policies=policies)
+    assert raised.value.code == "governance_missing"
+    assert "policy publish" not in str(north.step("other", policies=policies))
+    assert "policy publish" not in run_comity(*doctor, status=None).output
+    if has_partner:
+        # The partner's coalition must not record an output that it doesn't govern.
+        with pytest.raises(NodeError, match="home is unavailable"):
+            north.step([OutputSpec("other"), OutputSpec("internal")])
+        assert "internal policy" in north.run_for_output(
+            "policy", "publish", "--coalition", "study", status=2
+        )
+    else:
+        for options in ((), ("--coalition", "study")):
+            north.run_for_output("policy", "publish", "--yes", *options, status=2)
+    assert north.comity("coalition", "show", "--coalition", "study")["epoch"] == 0
+
+
+def test_default_coalition_depends_on_the_kind_of_unavailable_coalition(here: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(here)
+    study = NodeDirectory(north.home).list_coalitions()[1]
+    here.create_coalition("trial", [north, institute], build_policy_toml({"*/trial": "open"}))
+    north.stop()
+    study.coalition.unlink()
+    here.start(north)
+    assert "may be meant for the coalition study" in north.run_for_output(
+        "coalition", "invite", "--expect-key", "00" * 32, status=2
+    )
+    site = here.write_policy_files("home", build_policy_toml({"*/**": "internal"}))
+    assert north.comity("policy", "publish", "--policy", site / "policy.toml", "--yes")["coalition"] == "home"
