@@ -29,7 +29,7 @@ from comity.attestation.policy.satisfiability import (
     iter_scope_entities,
     parse_like_pattern,
 )
-from comity.attestation.policy.term_parameters import iter_unknown_parameters
+from comity.attestation.policy.term_parameters import find_built_in_name, iter_unknown_parameters
 from comity.attestation.policy.text_positions import (
     Expression,
     ExpressionTokens,
@@ -329,21 +329,31 @@ class _RuleLinter:
                 hint = f"min_count(column={column}, least=5)"
                 self._warn(values["obliges"], "obligation_unknown", message, hint)
         for need in effects.needs:
-            name = str(need.parameters.get("class", ""))
-            if need.code == "approval" and (name or self._names.authority_classes is not None):
-                self._check_name(_NameReference(name, values["needs"], "class", ("authority class",)))
-            if need.code == CODE_REVIEW:
-                self._check_review(need, values["needs"])
-            fact = CONTEXT_FACT_BY_NEED.get(need.code, "")
-            if fact and fact not in self._parsed_rule.rule.facts:
-                message = (
-                    f"this rule defers forever: it never checks `context.{fact}`, so meeting the requirement"
-                    " has no effect"
-                )
-                hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
-                self._warn(values["needs"], "need_without_effect", message, hint)
-            elif fact == "approvals":
-                self._check_approval_class(name, values["needs"])
+            has_unknown_parameter = any(unknown.term == need for unknown in unknown_parameters)
+            self._check_need(need, values["needs"], has_unknown_parameter=has_unknown_parameter)
+
+    def _check_need(self, need: Need, needs: Token, *, has_unknown_parameter: bool) -> None:
+        name = str(need.parameters.get("class", ""))
+        if (built_in := find_built_in_name(need)) not in ("", need.code) and not has_unknown_parameter:
+            message = f"`{need.code}` is treated as a custom requirement, but looks like a misspelling"
+            self._warn(needs, "need_without_effect", message, f"{built_in}?")
+        if need.code == "approval" and not name:
+            if self._names.authority_classes is not None and not has_unknown_parameter:
+                self._warn(needs, "name_unpublished", "`approval` requires a `class`")
+        elif need.code == "approval":
+            self._check_name(_NameReference(name, needs, "class", ("authority class",)))
+        if need.code == CODE_REVIEW:
+            self._check_review(need, needs)
+        fact = CONTEXT_FACT_BY_NEED.get(need.code, "")
+        if fact and fact not in self._parsed_rule.rule.facts:
+            message = (
+                f"this rule defers forever: it never checks `context.{fact}`, so meeting the requirement"
+                " has no effect"
+            )
+            hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
+            self._warn(needs, "need_without_effect", message, hint)
+        elif fact == "approvals" and name:
+            self._check_approval_class(name, needs)
 
     def _check_review(self, need: Need, needs: Token) -> None:
         """Warn about mistakes in a rule that defers a step until its code is reviewed.

@@ -69,6 +69,10 @@ def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) 
     if export is None or not export.has_allowlist:
         return []
     decided = set(filter_listed_columns(withheld, export.withhold))
+    allowlists = [set(filter_listed_columns(withheld, columns)) for columns in export.decided.values()]
+    if allowlists:
+        # If a column is on every allowlist, a rule withheld it.
+        decided |= allowlists[0].intersection(*allowlists)
     return [name for name in withheld if name not in decided]
 
 

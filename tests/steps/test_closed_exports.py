@@ -19,9 +19,12 @@ import comity
 import dbt_locations
 from comity.dagster_bridge import govern
 from comity.node.client import MaterializationRequest, NodeError, NotFoundError, OutputSpec, StartRequest
+from comity.node.client.export_schemas import ExportTerms
+from comity.node.client.step_schemas import PermittedOutput
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
+from comity.steps.enforcement.export_checks import find_undecided_columns
 from comity.steps.lifecycle import exports
 from comity.steps.node_access.node_location import read_project_policies
 from command_line import run_comity as command
@@ -128,6 +131,12 @@ def states(node, asset, coalition=""):
         if export.asset.endswith(f"/{asset}")
     )
     return export.kind, {column.name: column.state for column in export.columns}
+
+
+def test_column_on_every_allowlist_is_not_undecided():
+    terms = ExportTerms("listed", decided={"home": ["Amount", "zip"], "study": ["amount"]})
+    permitted = PermittedOutput("north.example/report", "", "restrict", [], all_columns=False, export=terms)
+    assert find_undecided_columns(["amount", "zip", "note"], permitted) == ["zip", "note"]
 
 
 def test_unlisted_column_is_withheld_and_logged_if_undecided(node, caplog):

@@ -63,6 +63,12 @@ def test_custom_needs_and_obligations_accept_any_parameter():
     assert "strength" not in warning.message
 
 
+@pytest.mark.parametrize("need", ["approvals(class=dpo)", "approvals(count=2)", "approval(role=dpo)"])
+def test_mistaken_need_has_one_warning(need):
+    (warning,) = lint_rules(BASE + build_rule("needs", need))
+    assert warning.code == "need_without_effect"
+
+
 def test_every_built_in_need_and_obligation_is_listed():
     for family, table in (("need", NEED_PARAMETERS), ("obligation", OBLIGATION_PARAMETERS)):
         codes = {code for code in load_catalog() if find_catalog_entry(code, family)}
