@@ -45,6 +45,8 @@ _NUMBER: Final = re.compile(
     r"[+-]?(0|[1-9][0-9]{0,40})(\.[0-9]{0,40}(e[+-]?[0-9]{1,2})?|e[+-][0-9]{1,2}|,00?)?"
 )
 """Matches a number without leading zeros. Strings like `12e3` are excluded, because they are more often codes."""
+_SPREADSHEET_TEXT: Final = re.compile(r"""^(?:'(.*?)'?|="(.*)")$""")
+"""Matches the notations that make a spreadsheet treat a value as text: `'4711` and `="4711"`."""
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
@@ -91,13 +93,17 @@ def canonicalize_subject(value: object) -> str | None:
     return "" if value is None else None
 
 
+def _strip_text_notation(text: str) -> str:
+    return _SPREADSHEET_TEXT.sub(r"\1\2", text).strip()
+
+
 def is_possibly_rounded(text: str) -> bool:
     """Check whether a string is an ID in float notation that may have lost digits.
 
     That is the case if the number is too large for a float to store exactly, or if it is in the scientific notation of
     a program that rounds, and omits some of its digits. For example, `1.23457E+11` could be any of a million IDs.
     """
-    text = text.strip()
+    text = _strip_text_notation(text.strip())
     if not _FLOAT_TEXT.fullmatch(text):
         return False
     number = Decimal(text.replace(",", ".")).copy_abs()
@@ -120,7 +126,7 @@ def normalize_spelling(text: str) -> str:
         visible_chars = (char for char in text if unicodedata.category(char) != "Cf")
         text = "".join(str(unicodedata.decimal(char, char)) for char in visible_chars)
         text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
-    text = " ".join(text.lower().split())
+    text = _strip_text_notation(" ".join(text.lower().split()))
     if grouped := _GROUPED_DIGITS.fullmatch(text):
         text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
     if not text.isalnum() and _NUMBER.fullmatch(text):

@@ -49,16 +49,16 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> Record
     if kind == "audit_mode":
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
-            f"{rebuild} Include any upstream assets that were in audit mode, for example by selecting"
-            f" {'*' + name!r}."
+            f"{rebuild} Include any upstream assets that were in audit mode. In Dagster, you can do so"
+            f" by selecting {'*' + name!r}."
         )
         if core.read_audit_mode().covers(asset):
             advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
     elif kind == "lost_write":
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
-            f"Materialize {label} again, and then any views of it. To include all upstream assets, which may be"
-            f" affected too, select {'*' + name!r}."
+            f"Materialize {label} again, and then any views of it. Its upstream assets may be affected too. To"
+            f" include them in Dagster, select {'*' + name!r}."
         )
         if is_adopted(core, version.body):
             advice += f" If it is an external asset, run `comity adopt {quote_for_shell(name)}` instead."

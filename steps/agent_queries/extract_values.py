@@ -30,6 +30,7 @@ from comity.protocol.decision_inputs.masked_columns import (
     find_pseudonym_key_mismatch,
     format_list_filter,
 )
+from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import (
     LIST_FILTERS,
     PSEUDONYM,
@@ -234,8 +235,8 @@ class QueryResultLineage:
                         replace(change, column=source)
                     ):
                         problem = (
-                            f"The permit requires {change.code} on column {change.column!r}, but column"
-                            f" {other!r} is derived from {source!r} and would expose the original values."
+                            f"The permit requires {get_setting_name(change.code)} on column {change.column!r},"
+                            f" but column {other!r} is derived from {source!r} and would expose the original values."
                             f" Remove {other!r} from the query."
                         )
                         raise build_unwritable_error("obligation_column_invalid", problem, column=other)

@@ -105,7 +105,9 @@ def require_count_columns(names: Collection[str], obligations: Iterable[CountObl
         remedy = "Add the column. Comity uses it for counting before withholding it."
         forms_groups = column in obligation.group_columns
         requirement = (
-            f"requires {obligation.code} on" if forms_groups else "counts the people in each group by"
+            f"requires {get_setting_name(obligation.code)} on"
+            if forms_groups
+            else "counts the people in each group by"
         )
         problem = f"The permit {requirement} {column!r}, but the table has no such column. {remedy}"
         raise build_unwritable_error("obligation_column_missing", problem, column=column)

@@ -31,6 +31,7 @@ from comity.protocol.decision_inputs.masked_columns import (
     format_list_filter,
     suggest_key_mismatch_fix,
 )
+from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
     FIXED,
@@ -49,6 +50,7 @@ from comity.steps.enforcement.obligations import (
     map_person_id_columns,
 )
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
+from comity.steps.tables.csv_cells import get_id_column
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 from comity.steps.tables.infinite_dates import replace_infinite_dates
 from comity.steps.tables.pandas_types import decode_dictionary
@@ -114,20 +116,23 @@ class BatchMasker:
         """Filter a batch's rows and then replace its values, so that the filters see the original values."""
         for obligation, row_filter in self._row_filters.items():
             rows_before = table.num_rows
-            table = table.filter(
-                _map_distinct_values(table.column(obligation.column), obligation, row_filter)
-            )
+            table = table.filter(_map_distinct_values(_get_column(table, obligation), obligation, row_filter))
             self._removed_row_counts[obligation.code, obligation.column] += rows_before - table.num_rows
         table = add_person_id_columns(table, self._groups)
         for obligation in self.changes:
             if obligation.code not in ROW_FILTERS and obligation.column in table.column_names:
                 column = _apply_replacement(
-                    _retype_empty_column(table.column(obligation.column), obligation),
+                    _retype_empty_column(_get_column(table, obligation), obligation),
                     obligation,
                     self._values,
                 )
                 table = _replace_column(table, obligation.column, column)
         return table
+
+
+def _get_column(table: Table, obligation: ColumnObligation) -> Any:
+    has_ids = obligation.code not in (COARSER, FIXED, WITHOUT_FLAGGED)
+    return get_id_column(table, obligation.column) if has_ids else table.column(obligation.column)
 
 
 @redact_errors
@@ -138,7 +143,7 @@ def add_person_id_columns(table: Table, obligations: Iterable[CountObligation]) 
     same person.
     """
     for name, person_column in map_person_id_columns(obligations).items():
-        ids = decode_dictionary(table.column(name))
+        ids = decode_dictionary(get_id_column(table, name))
         if not pa.types.is_integer(ids.type):
             ids = _map_distinct_values(
                 ids, ColumnObligation(MIN_GROUP_ROWS, name), partial(normalize_person_ids, column=name)
@@ -610,7 +615,8 @@ def _require_comparable_with_list(
         if not was_excluded:
             advice = _format_apply_list_advice(prior)
             raise build_invalid_column_error(
-                obligation, f"{prior.asset} has already replaced its values with {prior.code}. {advice}"
+                obligation,
+                f"{prior.asset} has already replaced its values with {get_setting_name(prior.code)}. {advice}",
             )
 
 

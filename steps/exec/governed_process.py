@@ -33,6 +33,7 @@ from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage
 from comity.node.client.step_schemas import StepOutcome
 from comity.node.client.version_responses import ExecReport, OutputState
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
+from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
@@ -624,11 +625,11 @@ def _describe_changes(
         )
     messages += [
         f"filtered out {'1 row' if part.rows == 1 else f'{part.rows} rows'}, because the permit requires"
-        f" {part.obligation} on {part.column!r}"
+        f" {get_setting_name(part.obligation)} on {part.column!r}"
         for part in restricted.withheld
     ]
     return messages + [
-        f"replaced the values in {change.column!r}, because the permit requires {change.code}"
+        f"replaced the values in {change.column!r}, because the permit requires {get_setting_name(change.code)}"
         for change in resolve_column_obligations(restricted.table.schema.names, permitted)
         if change.code not in ROW_FILTERS
     ]

@@ -64,7 +64,7 @@ def describe_assumed_encoding(table: Table) -> list[str]:
 
 def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
     try:
-        uniform = normalize_csv(data, settings)
+        uniform = normalize_csv(data, settings, is_offer=True)
     except FileFormatError as exc:
         if exc.retry is not None:
             table = _parse_csv(data, exc.retry)

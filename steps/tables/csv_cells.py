@@ -49,6 +49,8 @@ ROW_BYTES_MAX: Final = 64 * 1_048_576
 
 MISSING_VALUES: Final = [*arrow_csv.ConvertOptions().null_values, "None", "<NA>"]
 """The strings that pandas reads as missing values."""
+MISSING_MARKERS: Final = [*MISSING_VALUES, "\\N"]
+"""The strings that pandas reads as missing values, and the one that PostgreSQL and MySQL write."""
 _EXACT_FLOAT_OPTIONS: Final[dict[str, Any]] = (
     {} if tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1) else {"float_precision": "round_trip"}
 )
@@ -78,6 +80,8 @@ _RAW_CELLS_KEY: Final = b"comity: cells of a CSV file"
 """The metadata key that marks a table whose strings are the raw cells of a CSV file. Its value lists the quoted
 columns.
 """
+_MISSING_IDS_KEY: Final = b"comity: missing values of a CSV file"
+"""The metadata key that lists, for each column of raw cells, the `MISSING_MARKERS` that can't be a person's ID."""
 PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
 _JOIN_ROWS: Final = 65_536
@@ -444,7 +448,44 @@ def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
     quoted = [
         names[position] for position in _read_quoted_text_columns(data, *_count_quotes(data, len(names)))
     ]
-    return table.replace_schema_metadata({_RAW_CELLS_KEY: json.dumps(quoted)})
+    missing = _find_missing_markers(data, table, quoted)
+    return table.replace_schema_metadata(
+        {_RAW_CELLS_KEY: json.dumps(quoted), _MISSING_IDS_KEY: json.dumps(missing)}
+    )
+
+
+def _find_missing_markers(data: bytes, table: Any, quoted_names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the `MISSING_MARKERS` in each column that are unquoted, or that `read_typed_frame` reads as missing."""
+    markers = pa.array(MISSING_MARKERS)
+    positions = [
+        position
+        for position, texts in enumerate(table.columns)
+        if pc.any(pc.is_in(texts, value_set=markers)).as_py()
+    ]
+    missing: dict[str, list[str]] = {}
+    if not positions:
+        return missing
+    is_header_quoted = _is_header_fully_quoted(data)
+    for position, cells in zip(
+        positions, read_verbatim_cells(data, table.num_columns, positions), strict=True
+    ):
+        name = table.field(position).name
+        texts = table.column(position)
+        ignores_quotes = name not in quoted_names and (is_header_quoted or looks_numeric_or_boolean(texts))
+        missing[name] = markers.filter(
+            pc.is_in(markers, value_set=texts if ignores_quotes else cells)
+        ).to_pylist()
+    return missing
+
+
+def get_id_column(table: Any, name: str) -> Any:
+    """Return a table's column of IDs. If it has the raw cells of a CSV file, markers such as `NA` become null."""
+    column = table.column(name)
+    metadata: dict[bytes, bytes] = table.schema.metadata or {}
+    markers = json.loads(metadata.get(_MISSING_IDS_KEY, b"{}")).get(name)
+    if not markers or column.type not in STRING_TYPES:
+        return column
+    return pc.if_else(pc.is_in(column, value_set=pa.array(markers)), None, column)
 
 
 def get_quoted_columns(table: Any) -> list[str]:

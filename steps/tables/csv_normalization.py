@@ -100,6 +100,8 @@ NUMBER_PATTERNS: Final = {
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
 """The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
+_CODE_PATTERN: Final = r"^\s*[0-9]+([. ][0-9]{3})+\s*$"
+"""Matches a cell such as `100.200`, which is either a code or an integer with thousands separators."""
 MISSING_VALUE_PATTERN: Final = (
     "^([-\\s.*?/\u2013\u2014\u2026]*|([A-Za-z]\\.\\s?){2,}"
     "|#?N/?A|n/a|#N/A N/A|<NA>|[Nn]a[Nn]|NULL|null|None)$"
@@ -119,20 +121,27 @@ NumberedRows: TypeAlias = Sequence[tuple[int, Row]]
 
 
 @redact_errors
-def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
+def normalize_csv(data: bytes, settings: CsvSettings, *, is_offer: bool = False) -> bytes:
     """Convert a CSV file to the canonical format: UTF-8, comma-separated, with the header in the first row.
 
     A file that is already in that format is returned unchanged.
+
+    Args:
+        is_offer: whether a site offers the file for pooled queries. Its rows without values are then removed, because
+            they would be counted, and its columns aren't checked for codes that resemble numbers.
 
     Raises:
         `UnwritableError`: if the file is not a table or is ambiguous. The message gives the line and the fix.
     """
     table = _detect_layout(_CsvFile(data, _detect_encoding(data, settings)), settings)
+    table = replace(table, keeps_empty_rows=not is_offer)
     normalized = data if table.is_canonical() else _serialize_canonical_csv(table)
     changed: list[str] = []
     # In a comma-separated file, assume a decimal point, because numbers with a decimal comma would need quotes.
     if table.file.separator != "," or settings.decimal:
-        normalized, changed = _normalize_decimal_separators(table, normalized, settings.decimal)
+        normalized, changed = _normalize_decimal_separators(
+            table, normalized, settings.decimal, checks_codes=not is_offer
+        )
     if normalized is data or b'"' not in data:
         return normalized
     return _restore_quotes(table, normalized, changed)
@@ -188,10 +197,11 @@ class _CsvFile:
         """Return a text stream over the file that preserves its line endings."""
         return io.TextIOWrapper(io.BytesIO(self.data), self.encoding, errors="replace", newline="")
 
-    def iter_rows(self, above: int) -> Iterator[tuple[int, Row]]:
+    def iter_rows(self, above: int, *, keeps_empty_cells: bool = False) -> Iterator[tuple[int, Row]]:
         """Yield `(line_number, row)` for each row, skipping the first `above` lines.
 
-        A line with no values, such as a horizontal rule, is yielded as an empty row.
+        A line with no values, such as a horizontal rule, is yielded as an empty row. With `keeps_empty_cells`, a line
+        of separators is yielded with its cells.
         """
         is_pipe_separated = self.separator == "|"
         lines = islice(self.open_text(), above, None)
@@ -201,7 +211,7 @@ class _CsvFile:
         line = above + 1
         try:
             for row in reader:
-                if not any(map(str.strip, row)) and row != [""]:
+                if not any(map(str.strip, row)) and row != [""] and not (keeps_empty_cells and row[1:]):
                     row.clear()
                 elif is_pipe_separated or row[0][:1] in "-=`\x1a":
                     # In a single-column table, a cell of dashes is data.
@@ -219,7 +229,8 @@ class _CsvFile:
                     f"A quoted cell, which may lack its closing quote, on line {line}"
                 ) from None
             raise FileFormatError(
-                f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote."
+                f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote.",
+                'Double any quote inside a quoted field. In R, pass qmethod = "double" to write.table.',
             ) from None
 
     def sample_rows(self, above: int) -> NumberedRows:
@@ -237,6 +248,7 @@ class _CsvLayout:
         used_columns: the positions of the columns that have a name or a value.
         has_units_row: whether the row after the header contains units, and is therefore skipped.
         has_note_like_rows: whether some regular data rows start like footnotes.
+        keeps_empty_rows: whether a row of empty cells is data, provided that a row with a value follows it.
     """
 
     file: _CsvFile
@@ -245,6 +257,7 @@ class _CsvLayout:
     used_columns: Sequence[int]
     has_units_row: bool
     has_note_like_rows: bool
+    keeps_empty_rows: bool = False
 
     def has_canonical_header(self) -> bool:
         """Check whether the file is comma-separated UTF-8, and its first row contains the exact column names."""
@@ -260,25 +273,35 @@ class _CsvLayout:
         An empty first column name is allowed, because pandas and R write row numbers under it. Readers call that column
         `Unnamed: 0`.
         """
-        width, rows = len(self.names), self.file.iter_rows(0)
-        return (
-            self.has_canonical_header()
-            and len(self.used_columns) == width
-            and all(len(row) == width and not self._is_footnote(row) for _, row in rows if row or width > 1)
-        )
+        width = len(self.names)
+        if not self.has_canonical_header() or len(self.used_columns) != width:
+            return False
+        last_row = self.names
+        for _, row in self.file.iter_rows(0, keeps_empty_cells=self.keeps_empty_rows and width > 1):
+            if (row or width > 1) and (len(row) != width or self._is_footnote(row)):
+                return False
+            last_row = row
+        return width == 1 or any(map(str.strip, last_row))
 
     def iter_data_rows(self) -> Iterator[tuple[int, Row]]:
-        """Yield `(line_number, row)` for each non-empty row after the header, with only the cells of the used columns.
+        """Yield `(line_number, row)` for each data row after the header, with only the cells of the used columns.
 
         Raises:
             `UnwritableError`: if a row doesn't match the header, or is a footnote.
         """
         last, uses_all_columns = self.used_columns[-1], len(self.used_columns) == len(self.names)
         rows_to_skip, is_below_gap = 1 + self.has_units_row, False
-        for line, row in self.file.iter_rows(self.lines_above_header):
-            if not row or (last and row == [""]):
+        empty_rows: list[tuple[int, Row]] = []
+        for line, row in self.file.iter_rows(
+            self.lines_above_header, keeps_empty_cells=self.keeps_empty_rows
+        ):
+            if not any(map(str.strip, row)) and (last or row != [""]):
+                if len(row) > last and not rows_to_skip:
+                    empty_rows.append((line, [row[position] for position in self.used_columns]))
                 is_below_gap = True
                 continue
+            yield from empty_rows
+            empty_rows.clear()
             if rows_to_skip:
                 rows_to_skip -= 1
             elif len(row) <= last or self._is_footnote(row, is_below_gap=is_below_gap):
@@ -494,7 +517,15 @@ def _require_single_column(file: _CsvFile, above: int) -> None:
 
     Otherwise, a malformed file would become a single column, and no rule would match the columns inside it.
     """
-    lines = [row[0] for _, row in file.sample_rows(above)]
+    try:
+        lines = [row[0] for _, row in file.sample_rows(above)]
+    except FileFormatError:
+        # With the wrong separator, the first quoted cell looks malformed, so look for the error with the right one.
+        names = replace(file, is_strict=False).sample_rows(above)[0][1]
+        for mark in _SEPARATORS:
+            if len(names) == 1 and mark in names[0]:
+                replace(file, separator=mark).sample_rows(above)
+        raise
     if not lines:
         return
     marks = [mark for mark in _OTHER_SEPARATOR.findall(lines[0]) if _is_likely_separator(mark, lines)]
@@ -578,38 +609,51 @@ def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
     return sink.getvalue()
 
 
+def _find_quoted_cells(table: _CsvLayout) -> tuple[Any, bool]:
+    """Return a matrix that says which cells of the data rows are quoted, and whether all non-empty cells are."""
+    lines = {line for line, _ in table.iter_data_rows()}
+    first_chars = io.StringIO()
+    for line, row in table.file.with_verbatim_quotes().iter_rows(
+        table.lines_above_header, keeps_empty_cells=True
+    ):
+        if line in lines:
+            first_chars.write("".join([row[position][:1] or "\n" for position in table.used_columns]))
+    chars = np.frombuffer(first_chars.getvalue().encode("ascii", "replace"), "S1")
+    return (chars == b'"').reshape(-1, len(table.used_columns)), bool(np.isin(chars, (b'"', b"\n")).all())
+
+
 def _restore_quotes(table: _CsvLayout, data: bytes, numeric_columns: Sequence[str]) -> bytes:
     """Quote the cells that the original file quotes, because quotes distinguish `"NA"` from `NA` and `"7"` from 7.
 
     `table` is the original file, and `data` is the same file after conversion to comma-separated UTF-8. The cells of
     `numeric_columns` are known to be numbers, so they stay unquoted.
     """
-    lines = {line for line, _ in table.iter_data_rows()}
-    first_chars = io.StringIO()
-    for line, row in table.file.with_verbatim_quotes().iter_rows(table.lines_above_header):
-        if line in lines:
-            first_chars.write("".join([row[position][:1] or "\n" for position in table.used_columns]))
-    chars = np.frombuffer(first_chars.getvalue().encode("ascii", "replace"), "S1")
-    quoted = (chars == b'"').reshape(-1, len(table.used_columns))
-    is_fully_quoted = bool(np.isin(chars, (b'"', b"\n")).all())
+    quoted, is_fully_quoted = _find_quoted_cells(table)
     names = csv_cells.read_csv_header(data)
     cells: list[Any] = []
     for position, texts in enumerate(csv_cells.read_csv_strings(data, names, names).columns):
         is_quoted = pa.array(quoted[:, position] & (names[position] not in numeric_columns))
         if is_fully_quoted:
-            # Quotes carry no type information in a file that quotes every cell.
+            # Quotes carry no type information in a file that quotes every cell, but `""` may differ from an empty cell.
+            is_empty = pc.equal(texts, "")
+            has_null = pc.any(pc.and_not(is_empty, pa.array(quoted[:, position]))).as_py()
+            is_empty_string = pc.and_(pc.and_(is_quoted, is_empty), has_null)
             is_quoted = pc.and_(
                 pc.and_(is_quoted, csv_cells.has_value(texts)), csv_cells.has_numeric_collisions(texts)
             )
+            is_quoted = pc.or_(is_quoted, is_empty_string)
         cells.append(csv_cells.quote_cells(texts, is_quoted=is_quoted))
     return csv_cells.join_into_csv(csv_cells.read_verbatim_header(data)[0], cells)
 
 
-def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
+def _normalize_decimal_separators(
+    table: _CsvLayout, data: bytes, decimal: str, *, checks_codes: bool
+) -> tuple[bytes, list[str]]:
     """Rewrite the numbers in a comma-separated CSV file to use decimal points and no thousands separators.
 
     `decimal` is the decimal separator that the file uses. If it is empty, the separator is unknown, so this function
-    raises an error for any number that would need rewriting.
+    raises an error for any number that would need rewriting. With `checks_codes`, columns that may contain codes
+    are handled by `_find_quoted_codes`.
 
     Returns:
         The rewritten CSV, and the names of the columns that changed.
@@ -651,10 +695,40 @@ def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) 
                 )
             texts = texts.set_column(position, names[position], pc.if_else(changes, number, column))
             changed.append(names[position])
+    if changed and checks_codes:
+        for name in _find_quoted_codes(table, before, changed):
+            texts = texts.set_column(names.index(name), name, before.column(name))
+            changed.remove(name)
     if changed:
         header, _ = csv_cells.read_verbatim_header(data)
         data = csv_cells.join_into_csv(header, list(map(csv_cells.quote_cells, texts.columns)))
     return data, changed
+
+
+def _find_quoted_codes(table: _CsvLayout, texts: Any, numeric_names: Sequence[str]) -> list[str]:
+    """Return the seemingly numeric columns that stay text, because they have only quoted codes like `"100.200"`.
+
+    Raises:
+        `FileFormatError`: if such a column isn't quoted. If no other column needs the `decimal` setting, however, the
+            setting must be meant for this column, so it contains numbers.
+    """
+    codes: list[str] = []
+    for name in numeric_names:
+        is_value = pc.invert(pc.match_substring_regex(texts.column(name), MISSING_VALUE_PATTERN))
+        values = texts.column(name).filter(is_value)
+        is_code = pc.all(pc.match_substring_regex(values, _CODE_PATTERN)).as_py()
+        # Unlike amounts, codes all have the same number of groups.
+        if not is_code or len(pc.unique(pc.count_substring_regex(values, "[0-9]+"))) > 1:
+            continue
+        quoted, is_fully_quoted = _find_quoted_cells(table)
+        if not is_fully_quoted and quoted[is_value.to_numpy(), texts.column_names.index(name)].all():
+            codes.append(name)
+        elif len(numeric_names) > 1:
+            raise FileFormatError(
+                f"Column {name!r} of the CSV file could contain either codes or numbers with thousands separators.",
+                "Write numbers without thousands separators, or quote only the text columns.",
+            )
+    return codes
 
 
 def _is_numeric_column(column: Any, decimal_separator: str) -> bool:

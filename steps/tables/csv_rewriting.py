@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import Table, pa, pd, redact_errors
+from comity.steps.tables.arrow import Table, pa, pc, pd, redact_errors
 from comity.steps.tables.formats import build_unwritable_error
 
 _NUMBER_KINDS: Final = frozenset({"integer", "floating", "mixed-integer-float"})
@@ -44,7 +44,11 @@ def rewrite_csv(data: bytes, original: Table, remaining: Table, rows: Any) -> by
     marked: set[str] = set()
     while True:
         after = csv_cells.read_typed_frame(result)
-        changed = [name for name, values in expected.items() if not _is_read_alike(values, after[name])]
+        changed = [
+            name
+            for name, values in expected.items()
+            if not _is_read_alike(values, after[name], file.is_quoted_marker[name])
+        ]
         if marked.issuperset(changed):
             break
         marked.update(changed)
@@ -78,11 +82,20 @@ def _detect_quoting_style(header: list[str], columns: list[Any]) -> _QuotingStyl
     )
 
 
+def _flag_quoted_markers(cells: Any, style: _QuotingStyle) -> Any:
+    """Return a mask of the cells, such as `""` and `"NA"`, that only their quotes distinguish from a missing value."""
+    markers = [f'"{marker}"' for marker in csv_cells.MISSING_MARKERS]
+    if style.is_fully_quoted:
+        markers = ['""'] if csv_cells.has_regex_match(cells, "^$") else []
+    return pc.is_in(cells, value_set=pa.array(markers, pa.string())).to_numpy()
+
+
 class _RewrittenFile:
     """The header and cells of the new file, including their quotes.
 
     Attributes:
         copied_names: the columns whose values are those of the original file.
+        is_quoted_marker: for each copied column, a mask of the cells that must keep their quotes, such as `""`.
         has_same_style: whether both files have the same `_QuotingStyle`. If so, and no rows are removed, each copied
             column is read as before, unless it is the only column.
     """
@@ -98,12 +111,14 @@ class _RewrittenFile:
         self._cells: list[Any] = []
         self.header: list[str] = []
         self.copied_names: list[str] = []
+        self.is_quoted_marker: dict[str, Any] = {}
         for name, column in zip(remaining.column_names, remaining.columns, strict=True):
             position = int(original.schema.get_field_index(name))
             self.header.append(header[position])
             if column.equals(original.column(position).take(rows)):
                 self.copied_names.append(name)
                 self._cells.append(verbatim[position].take(rows))
+                self.is_quoted_marker[name] = _flag_quoted_markers(verbatim[position], style)[rows]
             else:
                 # Quote all new values alike, because the quotes of a replaced cell could reveal something about it.
                 is_text = name in quoted_names and not pa.types.is_integer(column.type)
@@ -127,13 +142,15 @@ class _RewrittenFile:
         is_header_quoted = all(name.startswith('"') for name in self.header)
         for name in names:
             texts = self._table.column(name)
-            if kinds[name] == "empty":
-                cells = pa.nulls(len(texts))
-            elif kinds[name] == "decimal" and is_header_quoted:
+            is_marker = self.is_quoted_marker[name]
+            if kinds[name] == "decimal" and is_header_quoted:
                 cells = csv_cells.quote_first_number(texts)
             else:
-                is_text = pa.array(expected[name].notna().to_numpy() & (kinds[name] == "string"))
-                cells = csv_cells.quote_cells(texts.fill_null(""), is_quoted=is_text)
+                texts = texts.fill_null("")
+                is_text = expected[name].notna().to_numpy() & (kinds[name] == "string")
+                # Quoting `NA` would merge it with the column's `"NA"`.
+                is_text &= ~pc.is_in(texts, value_set=texts.filter(is_marker)).to_numpy()
+                cells = csv_cells.quote_cells(texts, is_quoted=pa.array(is_text | is_marker))
             self._cells[self._table.schema.get_field_index(name)] = cells
 
 
@@ -143,6 +160,12 @@ def _infer_kind(values: Any) -> str:
     return "number" if kind in _NUMBER_KINDS else kind
 
 
-def _is_read_alike(before: Any, after: Any) -> bool:
-    """Check whether two readings of the same cells have the same missing values and the same kind of other values."""
+def _is_read_alike(before: Any, after: Any, is_quoted_marker: Any) -> bool:
+    """Check whether two readings of the same cells have the same missing values and the same kind of other values.
+
+    A cell such as `""` may change from a missing value to text, because it keeps its quotes for other readers.
+    """
+    is_compared = ~(is_quoted_marker & before.isna().to_numpy())
+    before = before[is_compared]
+    after = after[is_compared]
     return np.array_equal(before.isna(), after.isna()) and _infer_kind(before) == _infer_kind(after)

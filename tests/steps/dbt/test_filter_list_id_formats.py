@@ -43,6 +43,7 @@ SPELLINGS = [
         "4712,0",
         "\uff14\uff17\uff11\uff12",
     ],
+    ["'0815", "0815", '="0815"', "'0815'"],
     ["1234567", "1,234,567", "1'234'567", "1.234567E6", "+1,234,567.0"],
     [str(ONE), str(ONE).upper(), ONE.hex, f"{{{ONE}}}", ONE.urn],
     ["Ada@Example.org", "ADA@EXAMPLE.ORG", "\u00a0ada@example.org\t", "\ufeffada@example.org"],
@@ -75,10 +76,9 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     )
     found = restrict_table(table, permitted).table["id"].to_pylist()
     pyarrow.csv.write_csv(table, lines)
-    assert (
-        restrict_table(read_written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist()
-        == found
-    )
+    # Without quotes in the header, the quotes of `"NA"` mark it as text.
+    data = lines.getvalue().replace(b'"id"', b"id", 1)
+    assert restrict_table(read_written_cells(data, "csv"), permitted).table["id"].to_pylist() == found
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("given", table)
         restrict_model_query(

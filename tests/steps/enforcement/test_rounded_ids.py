@@ -31,6 +31,7 @@ ROUNDED_TEXTS = [
     "1,23457E+11",
     "1.23457e+06",
     "2e+07",
+    "'1.23457E+17",
 ]
 ROUNDED = [
     *(pa.array(["7", text, None]) for text in ROUNDED_TEXTS),

@@ -36,7 +36,7 @@ def test_report_includes_withheld_columns_and_rows(node: FakeNode, bench: ExecWo
     made = report["outputs"]["released"]
     assert (made["columns_withheld"], made["rows_withheld"]) == (["sex"], 1)
     assert "To see the rule, run `comity why released`" in made["changes"][0]
-    assert made["changes"][1:] == ["filtered out 1 row, because the permit requires min_group_rows on 'sex'"]
+    assert made["changes"][1:] == ["filtered out 1 row, because the permit requires min_group on 'sex'"]
 
 
 @pytest.mark.parametrize("setting", ["", 'beyond_permit = "discard"'])

@@ -17,6 +17,7 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.steps.project_stores.stored_content import measure_declared_location
 from comity.steps.storage.declared_columns import DeclaredColumns
@@ -112,6 +113,49 @@ def test_column_types_do_not_depend_on_what_was_removed(
     tmp_path: Path, text: str, expected: dict[str, list[Any]]
 ) -> None:
     assert read_values(store_file(tmp_path, text, FILTER)) == expected
+
+
+@pytest.mark.parametrize(
+    ("removed", "kept", "expected"),
+    [
+        ("x", ['""', ""], ['""', ""]),
+        ("x", ['""'], ['""']),
+        ("01067", ["10115", '""', ""], ['"10115"', '""', ""]),
+        ("7", ['"NA"', "NA"], ['"NA"', "NA"]),
+    ],
+)
+def test_requoting_keeps_text_distinct_from_missing_values(
+    tmp_path: Path, removed: str, kept: list[str], expected: list[str]
+) -> None:
+    text = f"n,secret,note\n1,yes,{removed}\n" + "".join(f"2,no,{cell}\n" for cell in kept)
+    assert store_file(tmp_path, text, FILTER).decode().split()[1:] == [f"2,{cell}" for cell in expected]
+
+
+def test_text_that_only_requoting_could_preserve_is_not_merged(tmp_path: Path) -> None:
+    with pytest.raises(UnwritableError) as caught:
+        store_file(tmp_path, 'n,secret,note\n1,yes,DE\n2,no,"NA"\n3,no,NA\n', FILTER)
+    assert caught.value.cause.parameters == {"column": "note"}
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    ("person", "missing"), [("7", "NA"), ("7", '"NA"'), ('"NA"', "\\N"), ("a7", "NULL"), ('"a7"', "#N/A")]
+)
+def test_missing_ids_are_not_people(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, person: str, missing: str, *, is_large: bool
+) -> None:
+    if is_large:
+        monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
+        monkeypatch.setattr(batches, "BATCH_ROWS", 1)
+    values = PermitValues({"own": bytes(32)}, {"them": FilterListValues(key=bytes(32), hashes=bytes(16))})
+
+    def restrict(code: str, **parameters: Any) -> dict[str, list[Any]]:
+        permitted = build_permitted_output("t", [], [CodedReason(code, parameters)], values)
+        return read_values(store_file(tmp_path, f"id,n\n{person},1\n{missing},1\n", permitted))
+
+    assert restrict("without_listed", column="id", list="them")["n"] == [1]
+    assert list(map(bool, restrict("pseudonym", column="id")["id"])) == [True, False]
+    assert restrict("min_group_rows", column="n", rows=2, distinct="id")["n"] == []
 
 
 def test_sample_keeps_the_text_and_quotes_of_its_cells(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ SAME = {
     "comments": f"# Exported: 2022-04-28\n# By: Zoë, Ana\n\n{PLAIN}",
     "empty lines above": f"\n\n{PLAIN}",
     "a line of spaces": PLAIN.replace("8,José", "   \n8,José"),
-    "rows of separators": PLAIN.replace("8,José", ",,,,\n8,José") + ",,,,\n,,,,",
+    "trailing rows of separators": PLAIN + ",,,,\n,,,,",
     "rows of quoted nothing": PLAIN + '"","","","",""\n',
     "a separator at the end": "".join(f"{line},\n" for line in LINES),
     "separators at the end of the rows alone": "\n".join([HEADER, *(f"{line},," for line in LINES[1:])]),
@@ -106,6 +106,7 @@ REFUSED = {
     "names of rows": ('"time"\n"patient-17",1\n"patient-18",2\n', "row.names = FALSE"),
     "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "Line 4, column 2 .*corrupted"),
     "a quote that is not closed": (PLAIN.replace('b"', "b"), "Line 4 .*quote"),
+    "a quote after a backslash": ('"n"\t"note"\n1\t"x"\n2\t"say \\"hi\\""\n', "Line 3 .*qmethod"),
     "a column without a name": (
         "a,,c\n1,2,3\n",
         "line 1 of the CSV file: column 2 contains values but has no name",
@@ -325,12 +326,35 @@ def test_standard_csv_is_left_unchanged(text: str) -> None:
 def test_normalization_never_silently_changes_cells(
     rows: list[list[str]], separator: str, quoting: Any
 ) -> None:
-    """Rows without any value may be left out."""
+    """Rows without any value may be left out at the end of the file."""
     text = io.StringIO()
     csv.writer(text, delimiter=separator, quoting=quoting, lineterminator="\n").writerows(rows)
     with contextlib.suppress(UnwritableError):
         found = list(csv.reader(io.StringIO(uniform(text.getvalue()), newline="")))
-        assert found in (rows, [row for row in rows if any(map(str.strip, row))])
+        while not any(map(str.strip, rows[-1])):
+            rows = rows[:-1]
+        assert found == rows
+
+
+@pytest.mark.parametrize("separator", ",;\t")
+@pytest.mark.parametrize("end", ["", ",\n"])
+def test_rows_of_empty_cells_are_kept_before_the_last_value(separator: str, end: str) -> None:
+    text = 'id,note\n,\n1,"a"\n,\n"",\n3,b\n'
+    data = (text + end).replace(",", separator).encode()
+    assert uniform(data) == text
+    assert normalize_csv(data, CsvSettings(), is_offer=True) == b'id,note\n1,"a"\n3,b\n'
+
+
+@pytest.mark.parametrize("code", ["100.200", "10.100.200.100", "123 456 789"])
+def test_codes_that_resemble_grouped_numbers_are_not_converted(code: str) -> None:
+    with pytest.raises(UnwritableError, match="'sku'"):
+        uniform(f"amount;sku\n1.234,50;{code}\n2;NA\n", decimal=",")
+    quoted = f'amount;sku\n1.234,50;"{code}"\n2;NA\n'
+    assert uniform(quoted, decimal=",") == f'amount,sku\n1234.50,"{code}"\n2,NA\n'
+
+
+def test_empty_string_differs_from_null_if_all_values_are_quoted() -> None:
+    assert uniform('n;note\n"1";""\n"2";\n') == 'n,note\n1,""\n2,\n'
 
 
 def test_wrong_separator_setting_is_refused() -> None:
