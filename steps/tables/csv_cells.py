@@ -29,7 +29,6 @@ import importlib
 import io
 import json
 import re
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal, InvalidOperation
 from typing import Any, Final
@@ -272,17 +271,15 @@ def serialize_frame_to_csv(frame: Any) -> bytes:
         )
         raise build_unwritable_error("columns_not_named", message)
     sink = io.BytesIO()
-    # Lists are written in NumPy's print format, which by default truncates long arrays and rounds numbers.
-    with np.printoptions(threshold=sys.maxsize, floatmode="unique"):
-        frame.to_csv(sink, index=False, lineterminator="\n")
-        # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
-        if b"\r" in sink.getvalue():
-            names = io.StringIO()
-            csv.writer(names).writerow(frame.columns)
-            # Quote column names only where necessary, so that quotes on other cells are still read as marking text.
-            sink = io.BytesIO(names.getvalue().removesuffix("\r\n").encode() + b"\n")
-            sink.seek(0, io.SEEK_END)
-            frame.to_csv(sink, index=False, header=False, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
+    frame.to_csv(sink, index=False, lineterminator="\n")
+    # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
+    if b"\r" in sink.getvalue():
+        names = io.StringIO()
+        csv.writer(names).writerow(frame.columns)
+        # Quote column names only where necessary, so that quotes on other cells are still read as marking text.
+        sink = io.BytesIO(names.getvalue().removesuffix("\r\n").encode() + b"\n")
+        sink.seek(0, io.SEEK_END)
+        frame.to_csv(sink, index=False, header=False, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
     return sink.getvalue()
 
 
@@ -368,7 +365,13 @@ def serialize_table_to_csv(table: Any) -> bytes:
             for name, texts in zip(names, table.columns, strict=True)
         ]
         return join_into_csv(list(map(quote_if_needed, names)), cells)
-    plain = serialize_frame_to_csv(convert_to_pandas(table.replace_schema_metadata(None)))
+    frame = convert_to_pandas(table.replace_schema_metadata(None))
+    for position, column in enumerate(table.columns):
+        is_tensor = isinstance(column.type, pa.FixedShapeTensorType)
+        if is_tensor or pa.types.is_nested(column.type):
+            # pandas would get NumPy arrays, whose text has no commas, so Python would parse `['a' 'b']` as `['ab']`.
+            frame.isetitem(position, pd.Series(column.to_pylist(), dtype=object))
+    plain = serialize_frame_to_csv(frame)
     if not table.num_rows:
         return plain
     texts = read_csv_strings(plain, names, names)

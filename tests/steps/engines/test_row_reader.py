@@ -377,11 +377,14 @@ def test_content_hash_of_a_released_record_still_matches(any_driver):
 
 def test_sample_of_a_large_table_is_exact(warehouse, monkeypatch):
     monkeypatch.setattr(column_values, "ENGINE_ROWS", 3)
-    warehouse.run("create table {s}.t as select round(1, n % 30) as x from generate_series(1, 300) n")
+    warehouse.run(
+        "create table {s}.t as select ('0.' || repeat('7', n % 30 + 1))::numeric x from generate_series(1, 300) n"
+    )
 
     for _ in range(10):
         with open_table(warehouse.table("t"), "t") as target:
-            assert load_comparison_sample(target)["x"].to_pylist() == [1, 1, 1]
+            values = load_comparison_sample(target)["x"].to_pylist()
+        assert [set(str(value).strip("0.")) for value in values] == [{"7"}] * 3
 
 
 @pytest.mark.parametrize(

@@ -336,7 +336,7 @@ def test_floats_round_trip_exactly_through_csv(values: list[float]) -> None:
 
 def test_long_list_is_not_truncated_in_csv() -> None:
     text = again(pd.DataFrame({"n": [list(range(2_000))]}), "csv")["n"][0]
-    assert text.strip("[]").split() == [str(each) for each in range(2_000)]
+    assert text == str(list(range(2_000)))
 
 
 def test_csv_write_rejects_empty_column_name() -> None:

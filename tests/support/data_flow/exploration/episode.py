@@ -148,9 +148,9 @@ class Episode:
         stored = stores.read_export(self.layout)
         for partition, rows in stored.items():
             if partition not in self.runner.job.partitions:
-                self.oracle.expect(
-                    str(rows) == str(before[partition]), "another partition changes", "the store", rows
-                )
+                # A view of all partitions may reorder its columns when one partition loses a column.
+                is_same = _format_rows(rows) == _format_rows(before[partition])
+                self.oracle.expect(is_same, "another partition changes", "the store", rows)
                 continue
             # A table that was parsed wrongly has no `batch` column, so search the whole row.
             new = [row for row in rows if self.runner.job.batch in str(row)]
@@ -370,3 +370,7 @@ class Episode:
         file.write_bytes(content)
         self.deployment.start("clinic")
         self.read()
+
+
+def _format_rows(rows: list[dict]) -> str:
+    return str([sorted(row.items()) for row in rows])

@@ -38,7 +38,13 @@ class Protection:
 
     def list_withheld_columns(self, restriction: str) -> list[str]:
         columns = [WITHHELD_COLUMNS[restriction]]
-        if self.combination.nested != "none" and self.combination.nested_column == "withheld":
+        # A policy can't both drop and mask a column.
+        is_dropped = restriction == "mask" and "drop" in self.restrictions
+        if (
+            self.combination.nested != "none"
+            and self.combination.nested_column == "withheld"
+            and not is_dropped
+        ):
             columns.append("details")
         return columns
 
