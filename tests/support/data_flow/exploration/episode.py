@@ -148,7 +148,6 @@ class Episode:
         stored = stores.read_export(self.layout)
         for partition, rows in stored.items():
             if partition not in self.runner.job.partitions:
-                # A view of all partitions may reorder its columns when one partition loses a column.
                 is_same = _format_rows(rows) == _format_rows(before[partition])
                 self.oracle.expect(is_same, "another partition changes", "the store", rows)
                 continue
@@ -373,4 +372,8 @@ class Episode:
 
 
 def _format_rows(rows: list[dict]) -> str:
-    return str([sorted(row.items()) for row in rows])
+    """Format the non-null cells of rows, because a view of all partitions has whichever columns any of them has."""
+    lines = []
+    for row in rows:
+        lines.append(sorted(cell for cell in row.items() if cell[1] is not None))
+    return str(lines)
