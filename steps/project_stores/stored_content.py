@@ -300,7 +300,8 @@ def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
     try:
         data = convert_to_utf8_with_commas(path.read_bytes())
     except FileFormatError:
-        # A permit that withholds anything rejects data whose columns are unknown.
+        # A corrupt file raises an error here. Any other has unknown columns, so a restricting permit rejects it.
+        parse_table(path.read_bytes(), file_format, as_arrow=True)
         return 0, ()
     table: Any = parse_table(data, file_format, as_arrow=True)
     return table.num_rows, tuple(table.column_names)

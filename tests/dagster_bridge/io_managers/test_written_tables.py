@@ -177,7 +177,8 @@ def test_sampled_csv_preserves_original_strings(node: FakeNode, tmp_path: Path) 
     written = csv(tmp_path, "time,site\n1,007\n2,7\n3,NA\n4,NA\n")
     assert made(node, tmp_path, written, "csv").success
     sample = tmp_path / "own" / ".apart" / "sampled" / "released.csv"
-    assert sample.read_text() == "time,site\n3,NA\n4,NA\n"
+    # Without the quotes, a column with only `NA` would be read as nulls.
+    assert sample.read_text() == 'time,site\n3,"NA"\n4,"NA"\n'
 
 
 @pytest.mark.slow
