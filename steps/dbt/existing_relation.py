@@ -42,7 +42,10 @@ def require_permitted_existing_rows(model: DbtModel, permitted: PermittedOutput)
     if not (violation := relation.find_violation(permitted)):
         return ""
     if model.is_local and not has_value_obligations(permitted):
-        return restrict_existing_table(model, permitted)
+        try:
+            return restrict_existing_table(model, permitted)
+        except UnwritableError as exc:
+            violation = replace(violation, message=f"{as_sentence(violation.message)} {exc}")
     fix = (
         "Set the withheld columns to null and delete the disallowed rows."
         if model.kind == "snapshot"

@@ -21,6 +21,7 @@ from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
+from comity.steps.dbt.backups import list_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
@@ -296,6 +297,7 @@ class PermitEnforcer:
                 UNBOUND,
             )
             if not violation:
+                state.warnings += _describe_misplaced_backups(model, permitted)
                 content = measure_model(
                     model,
                     relation,
@@ -416,6 +418,12 @@ class PermitEnforcer:
     def _append_result(self, built: ModelResult) -> None:
         with self._lock:
             self._results.append(built)
+
+
+def _describe_misplaced_backups(model: DbtModel, permitted: PermittedOutput) -> list[str]:
+    """Return a warning for each backup that an export's readers may be able to read, now or after the next grant."""
+    backups = list_backups(model) if permitted.export is not None else ()
+    return [backup.describe() for backup in backups if backup.is_in_model_schema or backup.may_have_readers]
 
 
 def _lacks_allowlist(permitted: PermittedOutput) -> bool:

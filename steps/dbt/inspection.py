@@ -19,6 +19,7 @@ from comity.node.client import PermittedOutput
 from comity.node.sql_tracing.dbt_dialects import DIALECTS
 from comity.node.sql_tracing.dbt_support import uses_python
 from comity.protocol.errors import ComityError
+from comity.steps.dbt.backups import list_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.inspection_messages import RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.internals import describe_manifest
@@ -141,6 +142,7 @@ class _TableInspector:
                 bookkeeping_columns=[
                     name for name in rows.names if rows.fold_name(name) in rows.bookkeeping_columns
                 ],
+                backups=list_backups(model),
             )
 
     def _check_table(

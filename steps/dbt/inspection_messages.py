@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
 from comity.steps.dbt.plan import ModelResult
 
@@ -32,6 +33,33 @@ class TableRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class Backup:
+    """A table in which Comity has saved withheld data.
+
+    Attributes:
+        readers: The roles besides its owner that have been granted access, or `None` if Comity can't tell.
+    """
+
+    name: str
+    readers: list[str] | None
+    is_in_model_schema: bool
+
+    @property
+    def may_have_readers(self) -> bool:
+        return self.readers is None or bool(self.readers)
+
+    def describe(self) -> str:
+        """Describe a backup that was found for an export, and say what to do about it."""
+        location = " in an export's schema" if self.is_in_model_schema else ""
+        subject = f"{self.name} is a backup of withheld data{location}"
+        if self.readers:
+            return f"{subject}, and is readable by {format_truncated_list(self.readers)}. Drop it, or make it private."
+        if self.is_in_model_schema:
+            return f"{subject}, where the export's readers may get access. Drop it, or move it to a private schema."
+        return f"{subject}. Drop it when you no longer need it."
+
+
+@dataclass(frozen=True, slots=True)
 class TableResponse:
     """The result of a request. It contains names, counts, and digests, but no values.
 
@@ -43,6 +71,7 @@ class TableResponse:
         bookkeeping_columns: Those of the `columns` that dbt adds by itself.
         problem: How the rows violate the permit, or why they can't prove it.
         unchecked: What the check left out.
+        backups: The backups in the table's schema and in its backup schema.
     """
 
     relation: Relation | None = None
@@ -56,3 +85,4 @@ class TableResponse:
     unchecked: list[str] = field(default_factory=list[str])
     content: ModelResult | None = None
     manifest: dict[str, Any] | None = None
+    backups: list[Backup] = field(default_factory=list[Backup])

@@ -41,6 +41,15 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
     if not model.is_local or model.get_relation().type != "table":
         # A renamed table would keep its grants, and a copy would inherit those of its schema.
         return drop_relation(model)
+    try:
+        return _move_disallowed_data(model, permitted)
+    except UnwritableError as exc:
+        if model.materialized == "table" and not model.reads_itself:
+            return f"{exc} {drop_relation(model)}"
+        return f"{exc} The table was kept for its history, so the disallowed data is still readable. Remove it now."
+
+
+def _move_disallowed_data(model: DbtModel, permitted: PermittedOutput) -> str:
     if has_value_obligations(permitted) or has_person_count_obligation(permitted):
         # In a masked table, there is no way to tell which rows a hook added, so delete them all.
         backup = back_up_and_restrict_table(model, (), f"delete from {model.name}")

@@ -65,6 +65,7 @@ class DbtModels:
         self.ids = ids
         self._earlier_inputs: dict[tuple[str, str], int] = {}
         self._prepared: set[str] = set()
+        self._warnings: set[str] = set()
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = ModelResultsFile(self._folder / "results.jsonl")
@@ -165,7 +166,10 @@ class DbtModels:
         """Report a built model's warnings and columns, and return the writer that records the model."""
         self._prepared.add(build_result.model)
         for warning in build_result.warnings:
-            step.client.warn(warning)
+            # A warning about a schema would otherwise be repeated for each of its models.
+            if warning not in self._warnings:
+                self._warnings.add(warning)
+                step.client.warn(warning)
         if build_result.set_aside:
             step.client.warn(
                 f"The existing rows of {slots[0].name} contained data that its permit does not allow. The original"

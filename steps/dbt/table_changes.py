@@ -3,21 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
-from comity.node.sql_tracing.dbt_support import (
-    POSTGRESQL_NAME_BYTES_MAX,
-)
+from comity.steps.dbt.backups import create_backup, execute_sql
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
-
-_WITHHELD_SUFFIX: Final = "__comity_withheld"
-
-
-_GRANTEES_SQL: Final = """
-select distinct case grantee when 0 then 'public' else grantee::regrole::text end
-from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
-"""
-"""A PostgreSQL query for the roles that can access a new table because of default privileges."""
 
 
 def drop_relation(model: DbtModel, relation: Any = None) -> str:
@@ -68,8 +57,7 @@ def drop_columns(model: DbtModel, names: Iterable[str]) -> bool:
 def back_up_and_restrict_table(model: DbtModel, columns_to_clear: Iterable[str], delete_sql: str) -> str:
     """Back up the model's table, then delete rows and clear columns in the original.
 
-    Only the database role that owns the backup can read it. The original table keeps its indexes, grants, and
-    dependent views. Only DuckDB and PostgreSQL are supported.
+    The original table keeps its indexes, grants, and dependent views. Only DuckDB and PostgreSQL are supported.
 
     Args:
         columns_to_clear: The columns to set to null.
@@ -77,36 +65,20 @@ def back_up_and_restrict_table(model: DbtModel, columns_to_clear: Iterable[str],
 
     Returns:
         The name of the backup table.
+
+    Raises:
+        `UnwritableError`: if the table can't be backed up. It is then unchanged.
     """
-    relation, connections = model.get_relation(), model.adapter.connections
-    if not connections.get_thread_connection().transaction_open:
-        connections.begin()
-    number, copy_name = 1, _add_identifier_suffix(relation.identifier, _WITHHELD_SUFFIX)
-    while model.adapter.get_relation(relation.database, relation.schema, copy_name):
-        number += 1
-        copy_name = _add_identifier_suffix(relation.identifier, f"{_WITHHELD_SUFFIX}{number}")
-    copy = relation.incorporate(path={"identifier": copy_name})
-    postgres = model.dialect == "postgres"
-    if postgres:
-        # dbt leaves `begin` to the driver, which assumes that a connection's first transaction is its only one.
-        _execute_sql(model, "begin")
-        _execute_sql(model, f"lock table {model.name} in exclusive mode")
-    _execute_sql(model, f"create table {copy} as select * from {model.name}")
-    if postgres:
-        for (reader,) in _execute_sql(
-            model, _GRANTEES_SQL.format(relation=model.engine.quote_literal(str(copy)))
-        ).fetchall():
-            _execute_sql(model, f"revoke all on {copy} from {reader}")
+    backup = create_backup(model)
     model.engine.allow_deletes(model.name)
     if delete_sql:
-        _execute_sql(model, delete_sql)
+        execute_sql(model, delete_sql)
     if columns_to_clear := list(columns_to_clear):
-        _allow_nulls(model, relation, columns_to_clear)
+        _allow_nulls(model, model.get_relation(), columns_to_clear)
         nulls = ", ".join(f"{model.engine.quote_identifier(name)} = null" for name in columns_to_clear)
-        _execute_sql(model, f"update {model.name} set {nulls}")
-    connections.commit()
-    model.adapter.cache_added(copy)
-    return str(copy)
+        execute_sql(model, f"update {model.name} set {nulls}")
+    model.adapter.connections.commit()
+    return backup
 
 
 def _allow_nulls(model: DbtModel, relation: Any, names: Iterable[str]) -> None:
@@ -116,16 +88,7 @@ def _allow_nulls(model: DbtModel, relation: Any, names: Iterable[str]) -> None:
         # DuckDB can't alter a table that has indexes.
         model.adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
     for name in not_null_columns:
-        _execute_sql(
+        execute_sql(
             model,
             f"alter table {model.name} alter column {model.engine.quote_identifier(name)} drop not null",
         )
-
-
-def _execute_sql(model: DbtModel, sql: str) -> Any:
-    return model.adapter.connections.add_select_query(sql)[1]
-
-
-def _add_identifier_suffix(name: str, suffix: str) -> str:
-    """Append `suffix` to `name`, truncating `name` so that the result fits PostgreSQL's length limit."""
-    return name.encode()[: POSTGRESQL_NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix

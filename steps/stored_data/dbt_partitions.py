@@ -11,6 +11,7 @@ from comity.node.client.relation_schemas import InputRelation, RelationsRequest,
 from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName, Relation
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.inspection_messages import Backup
 from comity.steps.dbt.live_tables import LiveTable, LiveTables, ModelAsset
 from comity.steps.dbt.relation_rules import RelationRules, describe_other_relation
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
@@ -45,6 +46,12 @@ class DbtPartition(StoredPartition):
     @property
     def has_other_table(self) -> bool:
         return self.other is not None
+
+    @property
+    def backups(self) -> Sequence[Backup]:
+        backups = self.table.description.backups
+        others = self.other.description.backups if self.other else ()
+        return [*backups, *(backup for backup in others if backup not in backups)]
 
     def explain_other_table(self) -> str:
         if self.other is None or self.recorded is None:

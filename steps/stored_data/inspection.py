@@ -22,6 +22,7 @@ from comity.node.client.stored_data_schemas import (
 )
 from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.steps.dbt.inspection_messages import Backup
 from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
@@ -34,6 +35,8 @@ from comity.steps.stored_data.project import (
 )
 from comity.steps.tables.formats import UnwritableError
 
+BACKUPS_DESCRIBED_MAX: Final = 2
+"""The number of backups that a result describes in full, so that it stays readable. The others are only listed."""
 _EXCLUSION_REASONS: Final = {
     "partner": PARTNER_REASON,
     "ungoverned": "no policy covers it",
@@ -72,6 +75,7 @@ class _Inspection:
         prediction.predict_permits(
             [selected for selected in stored if not selected.problem and not _is_proven(selected)]
         )
+        with_backups = self._find_exports_with_backups(stored)
         results: dict[PartitionName, SelectedPartition] = {}
         for selected in stored:
             permitted = prediction.permits.get(selected)
@@ -80,7 +84,10 @@ class _Inspection:
             elif not selected.problem and _has_nothing_to_compare(selected, permitted):
                 self.skipped.setdefault(selected.asset, selected.stored.unreadable_reason or _NO_TABLE)
             else:
-                result = self.results[selected] = _inspect_partition(selected, prediction)
+                result = _inspect_partition(selected, prediction)
+                if selected in with_backups:
+                    result = _add_backups(result, selected.stored.backups)
+                self.results[selected] = result
                 # Another target's table can add a finding, but must not clear one about the recorded table.
                 if not selected.stored.is_record_out_of_reach or result.status in ("changed", "violates"):
                     results[selected.name] = selected
@@ -95,6 +102,16 @@ class _Inspection:
                 self.skipped[results[name].asset] = (
                     "a step was writing it during the inspection, or started to and never reported a result"
                 )
+
+    def _find_exports_with_backups(self, partitions: Sequence[SelectedPartition]) -> set[SelectedPartition]:
+        prediction = PermitPrediction(self.project)
+        candidates = [selected for selected in partitions if selected.stored.backups]
+        prediction.predict_permits(candidates)
+        internal = {
+            selected for selected, permitted in prediction.permits.items() if permitted.export is None
+        }
+        # An asset for which no permit can be predicted may be an export too.
+        return set(candidates) - internal
 
     def build_report(self, left_out: list[SkippedAsset]) -> InspectionReport:
         by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)
@@ -139,6 +156,18 @@ def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction
         with selected.catch_read_errors():
             return _compare_and_check(selected, prediction.permits.get(selected), result)
     return replace(result, reason=selected.problem)
+
+
+def _add_backups(result: InspectionResult, backups: Sequence[Backup]) -> InspectionResult:
+    """Report the backups that belong to an export's schema. One that other roles may read is a violation."""
+    exposed = [backup for backup in backups if backup.may_have_readers]
+    listed = exposed or backups
+    sentences = [result.reason, *(backup.describe() for backup in listed[:BACKUPS_DESCRIBED_MAX])]
+    if others := [backup.name for backup in listed[BACKUPS_DESCRIBED_MAX:]]:
+        sentences.append(f"Other backups: {format_truncated_list(others)}.")
+    return replace(
+        result, status="violates" if exposed else result.status, reason=" ".join(sentences).strip()
+    )
 
 
 def _explain_skip(selected: SelectedPartition) -> str:

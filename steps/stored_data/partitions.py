@@ -25,6 +25,7 @@ from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.steps.dbt.inspection_messages import Backup
 
 NOT_YET_HASHED: Final = replace(UNBOUND, bound_by="")
 """A stand-in that matches no record, for a table that gets its hash when it is adopted."""
@@ -64,6 +65,11 @@ class StoredPartition:
     def has_other_table(self) -> bool:
         """Whether the project reads the asset from another table than the one that its record describes."""
         return False
+
+    @property
+    def backups(self) -> Sequence[Backup]:
+        """The backups of withheld data that belong to the table's schema."""
+        return ()
 
     def explain_other_table(self) -> str:
         """Explain why no record describes that other table, or return an empty string if an earlier one does."""

@@ -94,7 +94,9 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
     print_table(out, ("asset", "versions", "result", ""), rows, "Nothing was inspected.")
     statuses = {entry["status"] for entry in report["assets"]}
     if "violates" in statuses:
-        out.print("Materialize each asset that violates the policy again, and check who has read it since.")
+        out.print(
+            "Fix each violation, which usually means materializing the asset again, and check who has read the data."
+        )
     if "unreadable" in statuses:
         out.print("If an asset's data is missing or damaged, restore it or materialize the asset again.")
     if changed := [entry["asset"] for entry in report["assets"] if entry["status"] == "changed"]:

@@ -322,7 +322,7 @@ def test_unpermitted_column_added_by_hook_is_moved_to_withheld_table(warehouse: 
     problem = warehouse.first.built["model.shop.hooked"].problem
     assert problem.code == "staged_column_not_permitted"
     assert "hooked__comity_withheld" in problem.message
-    assert warehouse.rows("select id, extra from main.hooked__comity_withheld") == [(1, 7)]
+    assert warehouse.rows("select id, extra from comity_main_withheld.hooked__comity_withheld") == [(1, 7)]
     assert warehouse.rows("select id, extra from main.hooked") == [(1, None)]
 
 
@@ -361,15 +361,15 @@ def test_existing_withheld_values_are_moved_to_restricted_table(warehouse: Wareh
     built = warehouse.second.built["model.shop.growing"]
     assert "growing__comity_withheld" in built.set_aside
     assert warehouse.second.results["model.shop.growing"][0] == "success"
-    assert warehouse.rows("select id, name from main.growing__comity_withheld") == [(1, "p")]
+    assert warehouse.rows("select id, name from comity_main_withheld.growing__comity_withheld") == [(1, "p")]
     assert sorted(warehouse.rows("select id, name from main.growing")) == [(1, None), (2, None)]
     # Views keep their readers, and show what is permitted.
     assert sorted(warehouse.rows("select id, name from main.reads_growing")) == [(1, None), (2, None)]
     if warehouse.kind == "postgres":
-        readable = "select has_table_privilege('reader', 'main.{}', 'select')"
-        assert warehouse.rows(readable.format("growing__comity_withheld")) == [(False,)]
-        assert warehouse.rows(readable.format("growing")) == [(True,)]
-        assert warehouse.rows(readable.format("reads_growing")) == [(True,)]
+        readable = "select has_table_privilege('reader', '{}', 'select')"
+        assert warehouse.rows(readable.format("comity_main_withheld.growing__comity_withheld")) == [(False,)]
+        assert warehouse.rows(readable.format("main.growing")) == [(True,)]
+        assert warehouse.rows(readable.format("main.reads_growing")) == [(True,)]
 
 
 def test_materialized_view_is_refused_without_full_refresh(warehouse: Warehouse) -> None:

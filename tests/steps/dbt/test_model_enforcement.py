@@ -25,15 +25,12 @@ class Settings(dict[str, Any]):
 
 
 class Relation:
-    """The table or view `main.b`, or a copy of it."""
+    """The table or view `main.b`."""
 
     database, schema = "memory", "main"
 
     def __init__(self, kind: str, identifier: str = "b") -> None:
         self.type, self.identifier = kind, identifier
-
-    def incorporate(self, path: dict[str, str]) -> Relation:
-        return Relation(self.type, path["identifier"])
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.identifier}"
@@ -76,6 +73,7 @@ class Warehouse:
         connections = SimpleNamespace(
             add_select_query=self.query,
             get_thread_connection=lambda: SimpleNamespace(transaction_open=True, handle=self.database),
+            begin=lambda: None,
             commit=lambda: None,
             rollback_if_open=lambda: None,
         )
@@ -86,7 +84,6 @@ class Warehouse:
             execute=self.execute,
             quote=str,
             get_relation=lambda *place: relation if place[-1] == "b" else None,
-            cache_added=lambda _: None,
             Relation=SimpleNamespace(create_from=lambda *_: relation),
         )
         node = SimpleNamespace(
@@ -161,7 +158,9 @@ def test_query_reading_withheld_column_from_own_table_is_refused(
 def test_withheld_values_in_existing_table_are_nulled_in_place(warehouse: Warehouse) -> None:
     warehouse.database.execute("create index by_id on b (id)")
     warehouse.build("select 2 as id", Settings("incremental"))
-    found = warehouse.database.execute("select b.*, c.* from b, b__comity_withheld as c").fetchall()
+    found = warehouse.database.execute(
+        "select b.*, c.* from b, comity_main_withheld.b__comity_withheld as c"
+    ).fetchall()
     assert found == [(1, None, 1, "p")]
     assert warehouse.database.execute("select table_name from duckdb_indexes()").fetchall() == [("b",)]
 

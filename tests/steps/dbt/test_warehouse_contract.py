@@ -536,6 +536,21 @@ def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, open_
     assert project.find_leaks() == []
 
 
+def test_backup_in_the_schema_of_an_export_is_reported_and_kept(warehouse, tmp_path):
+    project = Project(warehouse, tmp_path, "backed_up")
+    old = "feed__comity_withheld"
+    built = project.run(
+        {
+            old: (model("table"), UNRESTRICTED),
+            "feed": (model("table", f"{ROWS}-- {{{{ ref('{old}') }}}}"), export("id")),
+        }
+    )
+    assert [old in warning.lower() for warning in built["feed"].warnings].count(True) == 1
+    (response,) = project.inspect(TableRequest("describe", "model.shop.feed"))
+    assert [backup.may_have_readers for backup in response.backups] == [warehouse.adapter not in LOCAL]
+    assert old in project.read()
+
+
 def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, open_project):
     if warehouse.adapter != "snowflake":
         pytest.skip("Comity queries only Snowflake for policies")
