@@ -163,6 +163,7 @@ def test_entry_points_keep_their_targets():
     targets = [target for group in groups for target in group.values()]
     assert targets == [
         "comity.node.cli:main",
+        "comity.node.cli:main_dbt",
         "comity.steps.exec.governed_process:run_process",
         "comity.dagster_bridge.adoption:adopt",
         "comity.dagster_bridge.inspection:inspect",

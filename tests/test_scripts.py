@@ -235,7 +235,7 @@ def test_every_pin_has_hashes_for_all_platforms():
         pins = path.read_text().replace("\\\n", "").splitlines()
         assert [pin for pin in pins if "--hash=sha256:" not in pin] == []
         # A partial mirror lists only the wheel for its own platform.
-        compiled = [pin for pin in pins if pin.startswith(("cffi==", "numpy==", "pyyaml=="))]
+        compiled = [pin for pin in pins if pin.startswith(("cffi==", "numpy==", "pyyaml==", "rapidfuzz=="))]
         assert min(pin.count("--hash") for pin in compiled) > 10
 
 

@@ -12,11 +12,14 @@ from typing import Final
 
 import dagster as dg
 
+from comity.node.sql_tracing.dbt_environment import DBT_PACKAGES
+
 VERSION_TIMEOUT_S: Final = 10.0
 """How long to wait for an unrecognized executable to print its version. A wrapper around dbt 1 takes a few seconds."""
 _LAUNCHER_BYTES_MAX: Final = 4_096
 """How much of an executable to read. The launcher scripts that pip and uv generate have a few hundred bytes."""
-_DBT_1_IMPORT: Final = b"from dbt.cli.main import cli"
+_LAUNCHER_IMPORT: Final = b"from dbt.cli.main import cli"
+"""The line by which the launcher scripts of both dbt 1 and dbt 2 start dbt."""
 
 
 def warn_if_dbt_2(log: dg.DagsterLogManager, executable: str) -> None:
@@ -41,16 +44,26 @@ def is_in_this_environment(executable: str) -> bool:
     return False
 
 
+def _has_only_dbt_1(launcher: Path) -> bool:
+    """Check whether the Python environment that contains a launcher script has dbt 1, and no later dbt."""
+    major_versions = set[str]()
+    for metadata in launcher.resolve().parent.parent.glob("lib/python*/*-packages/dbt*.dist-info"):
+        package, _, version = metadata.name.partition("-")
+        if package.replace("_", "-") in DBT_PACKAGES:
+            major_versions.add(version.partition(".")[0])
+    return major_versions == {"1"}
+
+
 def is_dbt_2(executable: str) -> bool:
     """Check whether an executable is dbt 2 or later. Return `False` if its version can't be determined.
 
-    Starting dbt 1 takes seconds, so its launcher script is recognized by its content. Only an unrecognized executable
-    is run with `--version`, as `dagster-dbt` would do without Comity.
+    Starting dbt 1 takes seconds, so its launcher script is recognized by its content and its environment's packages.
+    Only an unrecognized executable is run with `--version`, as `dagster-dbt` would do without Comity.
     """
     path = Path(shutil.which(executable) or executable)
     try:
         with path.open("rb") as file:
-            if _DBT_1_IMPORT in file.read(_LAUNCHER_BYTES_MAX):
+            if _LAUNCHER_IMPORT in file.read(_LAUNCHER_BYTES_MAX) and _has_only_dbt_1(path):
                 return False
         if path.name == "dbtf":
             return True

@@ -12,6 +12,7 @@ from comity.dagster_bridge.introspection.asset_facts import get_asset_id
 from comity.dagster_bridge.introspection.export_detection import get_dbt_node
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
 from comity.dagster_bridge.introspection.resources import open_resource
+from comity.node.sql_tracing.dbt_environment import read_dbt_setting
 from comity.steps.dbt.live_tables import ModelAsset
 
 _DBT_PROJECT: Final = "dagster_dbt/project"
@@ -74,9 +75,10 @@ def _is_dbt_resource(resource: object) -> bool:
 
 def _read_settings(project: Any, resource: Any, default_target: str) -> DbtSettings:
     folder = Path(project.project_dir).absolute()
+    profiles_dir = str(Path(resource.profiles_dir).absolute()) if resource.profiles_dir else ""
     values = {
         "project-dir": folder,
-        "profiles-dir": resource.profiles_dir and Path(resource.profiles_dir).absolute(),
+        "profiles-dir": profiles_dir and read_dbt_setting("PROFILES_DIR", profiles_dir),
         "profile": resource.profile,
         "target": resource.target or default_target,
     }

@@ -26,6 +26,12 @@ def main() -> None:
     app()
 
 
+def main_dbt() -> None:
+    """Run `comity-dbt`, which passes all of its arguments to dbt, for tools that accept only an executable's path."""
+    sys.argv = ["comity", "dbt", "--", *(sys.argv[1:] or ["--help"])]
+    main()
+
+
 def escape_unencodable_output(stream: object) -> None:
     """Configure `stream` to write JSON-style escapes for characters that its encoding cannot represent.
 

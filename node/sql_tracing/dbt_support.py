@@ -50,7 +50,12 @@ OPERATION_KINDS: Final[Mapping[Operation, tuple[ColumnKind, ...]]] = {
 """The kinds of columns that each operation supports in plain SQL."""
 
 STANDARD_MATERIALIZATIONS: Final = ("table", "view", "incremental", "microbatch", "snapshot", "seed")
-STORED_QUERY_MATERIALIZATIONS: Final = ("materialized_view", "dynamic_table", "streaming_table")
+STORED_QUERY_MATERIALIZATIONS: Final = (
+    "materialized_view",
+    "dynamic_table",
+    "streaming_table",
+    "interactive_table",
+)
 """The materializations whose existing relation dbt only refreshes, even if the model's query has changed."""
 PARTITION_SETTINGS: Final = ("partition_by", "partitioned_by", "properties")
 _KEY_SETTINGS: Final = (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -11,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from comity.node.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 
 _NOT_COLUMNS: Final = re.compile(
@@ -68,12 +68,16 @@ def read_dbt_targets(
     # The result is only a proposal, so a missing profile or unsupported Jinja must not stop `comity init`.
     with suppress(Exception):
         yaml = import_module("yaml")
-        name = profile or yaml.safe_load((root / "dbt_project.yml").read_bytes())["profile"]
+        name = (
+            profile
+            or read_dbt_setting("PROFILE")
+            or yaml.safe_load((root / "dbt_project.yml").read_bytes())["profile"]
+        )
         default = root if (root / "profiles.yml").exists() else Path.home() / ".dbt"
-        folder = profiles_dir or os.environ.get("DBT_PROFILES_DIR") or default
+        folder = profiles_dir or read_dbt_setting("PROFILES_DIR") or default
         settings = yaml.safe_load((root / folder / "profiles.yml").read_bytes())[_render(name)]
         names = list(map(str, settings["outputs"]))
-        current = _render(target or os.environ.get("DBT_TARGET") or settings.get("target", "default"))
+        current = _render(target or read_dbt_setting("TARGET") or settings.get("target", "default"))
     return current, names
 
 
@@ -81,4 +85,4 @@ def _render(value: str) -> str:
     """Resolve a setting that may call dbt's `env_var`."""
     from jinja2.sandbox import SandboxedEnvironment
 
-    return str(SandboxedEnvironment().from_string(str(value)).render(env_var=os.environ.get))
+    return str(SandboxedEnvironment().from_string(str(value)).render(env_var=read_dbt_environment().get))

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.node.sql_tracing.dbt_environment import read_dbt_setting
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 
 ERROR_LINES_MAX: Final = 4
@@ -25,10 +26,10 @@ _PARSE_CACHE: Final = "partial_parse.msgpack"
 class InspectionProcess:
     """A dbt process for one project and target. It runs until `stack` is closed, and writes nothing to the project."""
 
-    def __init__(self, project: Path, options: Sequence[str], stack: ExitStack, **variables: str) -> None:
+    def __init__(self, project: Path, options: Sequence[str], stack: ExitStack, /, **variables: str) -> None:
         scratch = stack.enter_context(TemporaryDirectory(prefix="comity-dbt-"))
         with suppress(OSError):
-            shutil.copy(project / os.environ.get("DBT_TARGET_PATH", "target") / _PARSE_CACHE, scratch)
+            shutil.copy(project / (read_dbt_setting("TARGET_PATH") or "target") / _PARSE_CACHE, scratch)
         command = [
             *(
                 sys.executable,

@@ -17,8 +17,12 @@ from inspect import signature
 from typing import Any, Final, Protocol, TypeAlias
 
 from comity.node.client.stored_data_schemas import Relation
+from comity.node.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
+from comity.steps.dbt.partial_parsing import install_stale_file_check
+from comity.steps.dbt.patching import patch_method
+from comity.steps.dbt.plugins import BypassCheck, disable_state_plugin
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.table_changes import drop_stored_failures
 
@@ -31,14 +35,25 @@ REQUIRED_DBT_APIS: Final = {
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
     "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
     "dbt.artifacts.resources": ("SnapshotConfig.snapshot_table_column_names",),
-    "dbt.task.base": ("BaseRunner.on_skip(self)", "BaseRunner.safe_run(self, ...)"),
+    "dbt.parser.partial": ("PartialParsing.build_file_diff(self)",),
+    "dbt.parser.read_files": ("load_source_file(path, parse_file_type, project_name, saved_files)",),
+    "dbt.plugins.manager": ("PluginManager.from_modules",),
+    "dbt.task.base": (
+        "BaseRunner.on_skip(self)",
+        "BaseRunner.compile_and_execute(self, ...)",
+        "BaseRunner.safe_run(self, ...)",
+        "BaseRunner.run_with_hooks(self, ...)",
+        "BaseRunner.error_result(self, node, message, start_time, timing_info)",
+    ),
     "dbt.task.run": (
         "ModelRunner._execute_model(self, model, context, ...)",
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
         "MicrobatchModelRunner.execute(self, model, ...)",
+        "MicrobatchModelRunner.get_batches(self, model)",
     ),
     "dbt.task.runnable": (
         "GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",
+        "GraphRunnableTask.call_runner(self, runner)",
         "mark_node_as_skipped(node, ...)",
     ),
     "dbt.task.clone": ("CloneTask",),
@@ -132,6 +147,7 @@ def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
         `ConfigError`: if the installed dbt is not supported.
     """
     require_supported_dbt()
+    install_parsing_hooks()
     install_enforcement_hooks(enforcer)
     _install_selection_check(enforcer.check_selection)
     cli = import_module("dbt.cli.main").cli
@@ -155,6 +171,12 @@ def run_dbt_in_audit_mode(
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 
+def install_parsing_hooks() -> None:
+    """Patch dbt to parse the project's current files, and to leave out the plugin that skips builds."""
+    install_stale_file_check()
+    disable_state_plugin()
+
+
 def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
     """Patch dbt to call `on_built` for each model that it has built."""
 
@@ -172,6 +194,7 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
     This replaces the work of `dbt run-operation`, which unlike the other commands runs no hooks and creates no schemas.
     """
     require_supported_dbt()
+    install_parsing_hooks()
     task = import_module("dbt.task.run_operation").RunOperationTask
 
     def run(self: Any) -> bool:
@@ -192,10 +215,13 @@ def describe_manifest(manifest: Any) -> dict[str, Any]:
         name: {"macro_sql": macro.macro_sql, "depends_on": {"macros": macro.depends_on.macros}}
         for name, macro in manifest.macros.items()
     }
-    sections = {
-        name: manifest.flat_graph.get(name, {}) for name in ("nodes", "sources", "functions", "exposures")
-    }
-    return {**sections, "metadata": metadata, "macros": macros}
+    return {**_copy_graph(manifest), "metadata": metadata, "macros": macros}
+
+
+def _copy_graph(manifest: Any) -> dict[str, dict[str, Any]]:
+    """Return the project's graph as dictionaries. dbt 1.12 has views that serialize a node on every access."""
+    sections = ("nodes", "sources", "functions", "exposures")
+    return {name: dict(manifest.flat_graph.get(name, {})) for name in sections}
 
 
 def get_task_adapter(task: Any) -> Any:
@@ -240,11 +266,12 @@ def require_supported_dbt(apis: Mapping[str, Iterable[str]] = REQUIRED_DBT_APIS)
             except (ImportError, AttributeError) as exc:
                 problem = str(exc)
             if problem:
+                reject_dbt_2()
                 first, last = SUPPORTED_VERSIONS
                 raise ConfigError(
                     f"dbt-core {_get_installed_dbt_version()} is not supported. Governed models require"
                     f" {module}.{use}, but it is missing or has changed ({problem}). Install a dbt-core"
-                    f" version from {first} to {last}: pip install 'dbt-core~={last}.0'"
+                    f" version from {first} to {last}: pip install 'dbt-core~={last}.0' {WHEEL_OPTION}"
                 )
 
 
@@ -280,7 +307,8 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
 
 def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     """Patch dbt so that `enforcer` sees every node selection, model build, and failed test query in this process."""
-    run = import_module("dbt.task.run")
+    run, bypass_check = import_module("dbt.task.run"), BypassCheck()
+    bypass_check.install()
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
         if problem := check_parsed_manifest(enforcer, (selector := arguments["self"]).manifest):
@@ -293,6 +321,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
 
     def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
+        bypass_check.mark_reached(arguments["self"], arguments["model"])
         try:
             _prepare_build(enforcer, model, arguments)
             result = original()
@@ -308,6 +337,8 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
 
     def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         result = original()
+        if bypass_check.is_bypassed(arguments["self"], result):
+            return result
         adapter, node = arguments["self"].adapter, arguments["model"]
         # The batches have closed this thread's connection.
         model = DbtModel(adapter, node, {})
@@ -410,7 +441,7 @@ def check_parsed_manifest(enforcer: ModelEnforcer, manifest: Any) -> str:
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
     project = import_module("dbt.flags").get_flags().PROJECT_DIR
-    return enforcer.check_parsed_project(project, manifest.flat_graph, files)
+    return enforcer.check_parsed_project(project, _copy_graph(manifest), files)
 
 
 def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
@@ -428,21 +459,3 @@ def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str,
                 " view a different name with `latest_version_pointer: {alias: NAME}`."
             )
     return name
-
-
-def patch_method(
-    owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]
-) -> None:
-    """Replace the method `name` of `owner` with `wrapper`.
-
-    The wrapper receives a callable that invokes the original method, and the call's arguments keyed by name.
-    """
-    original = getattr(owner, name)
-    parameters = signature(original)
-
-    @functools.wraps(original)
-    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
-        arguments = parameters.bind(*args, **kwargs).arguments
-        return wrapper(functools.partial(original, *args, **kwargs), arguments)
-
-    setattr(owner, name, call_wrapper)

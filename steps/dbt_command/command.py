@@ -15,8 +15,9 @@ from typing import Any, Final
 from comity.node.client.version_responses import DbtReport
 from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.internals import patch_method, require_supported_dbt
+from comity.steps.dbt.internals import install_parsing_hooks, require_supported_dbt
 from comity.steps.dbt.model import get_dbt_error_class
+from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import GOVERNED_VARIABLE
 from comity.steps.dbt_command.decision import CommandOptions, find_preview
 from comity.steps.dbt_command.governed_run import GovernedRun
@@ -32,10 +33,6 @@ UNCHANGED_COMMANDS: Final = (
 
 _ADDITIONAL_APIS: Final = {
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
-    "dbt.task.base": (
-        "BaseRunner.run_with_hooks(self, ...)",
-        "BaseRunner.error_result(self, node, message, start_time, timing_info)",
-    ),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
     "dbt.task.runnable": ("GraphRunnableTask._cancel_connections",),
     "dbt_common.events.types": ("Note",),
@@ -97,6 +94,7 @@ class _CommandHooks:
             self._home is None and should_use_local_node()
         )
         os.environ[GOVERNED_VARIABLE] = "" if is_trial else "1"
+        install_parsing_hooks()
         patch_method(import_module("dbt.parser.manifest").ManifestLoader, "load", self._parse_project)
         task, runner = (
             import_module("dbt.task.runnable").GraphRunnableTask,
@@ -124,6 +122,11 @@ class _CommandHooks:
             return original()
         with ExitStack() as stack:
             try:
+                if not self._code:
+                    raise ConfigError(
+                        "Cannot build with dbt's v2 parser, because Comity can't tell which files and variables"
+                        " it read. Pass --no-use-v2-parser."
+                    )
                 task = DbtTask(arguments["self"], arguments["selected_uids"])
                 node = resolve_project_node(self._home, task.project.root, notebook=False)
                 self._run, self._run_id = (
@@ -154,9 +157,9 @@ class _CommandHooks:
         started_at, timing = time.time(), list[object]()
         if (error := self._run.find_stop(runner.node)) is None:
             result = original()
-            if (
-                error := self._run.record_result(result.node, str(result.status), result.message or "")
-            ) is None:
+            # With a permit, a model can have this status only if it was built, and so needs a record.
+            status = "success" if str(result.status) == "reused" else str(result.status)
+            if (error := self._run.record_result(result.node, status, result.message or "")) is None:
                 return result
             timing = result.timing
         return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -17,6 +16,7 @@ from comity.node.client.export_detection import (
     is_outside_exposure,
 )
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.node.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.dbt.discovery import (
@@ -41,7 +41,8 @@ def parse_project(
         `ConfigError`: if dbt can't parse the project.
     """
     profiles = [f"--profiles-dir={folder}"] if (folder := _find_profiles_dir()) else []
-    process = InspectionProcess(root, [f"--project-dir={root}", *profiles, *options], stack)
+    arguments = [f"--project-dir={root}", *profiles, *options]
+    process = InspectionProcess(root, arguments, stack, **read_dbt_environment())
     response = process.send(TableRequest("manifest", ""))
     if response.manifest is None:
         raise ConfigError(f"Cannot parse the dbt project in {root}. {response.error}")
@@ -50,7 +51,7 @@ def parse_project(
 
 def _find_profiles_dir() -> str:
     """Return the directory that dbt would choose because of the current directory, which the subprocess leaves."""
-    folder = os.environ.get("DBT_PROFILES_DIR") or ("." if Path("profiles.yml").is_file() else "")
+    folder = read_dbt_setting("PROFILES_DIR") or ("." if Path("profiles.yml").is_file() else "")
     return str(Path(folder).resolve()) if folder else ""
 
 

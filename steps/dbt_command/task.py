@@ -16,6 +16,7 @@ from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt_command.model_variables import read_model_variables
 from comity.steps.dbt_command.project import DbtProject
 from comity.steps.storage.interfaces import MeasuredVersion
 
@@ -49,7 +50,10 @@ class DbtTask:
         config, flags = self._task.config, self._task.args
         values = {name: getattr(flags, name, None) or None for name in _RESULT_FLAGS}
         # The window of a sample may be relative to the current time.
-        settings = [config.profile_name, config.target_name, values, bool(getattr(flags, "SAMPLE", None))]
+        is_sample = bool(getattr(flags, "SAMPLE", None))
+        settings: list[object] = [config.profile_name, config.target_name, values, is_sample]
+        if variables := read_model_variables(self.manifest, self.relations):
+            settings.append(variables)
         # A retry reads its flags from JSON, in which dates and all keys have become strings.
         as_json = json.loads(json.dumps(settings, default=_format_flag_value))
         return sha256(json.dumps(as_json, sort_keys=True).encode()).hex()

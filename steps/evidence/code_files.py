@@ -11,6 +11,8 @@ import os
 import re
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -27,7 +29,9 @@ UUID_ENTRIES_MAX: Final = 500
 _CACHEABLE_AGE_NS: Final = 3_000_000_000
 """The age after which a file's timestamps reveal any further change. Some file systems have a resolution of 2 s."""
 _DBT_PROJECT: Final = "dbt_project.yml"
-_DBT_SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".yml", ".yaml")
+DBT_JINJA_SUFFIXES: Final = (".sql.j2", ".sql.jinja", ".sql.jinja2")
+"""The other extensions of SQL files, which dbt 1.12 reads if the project sets `allow_jinja_file_extensions`."""
+_DBT_SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".yml", ".yaml", *DBT_JINJA_SUFFIXES)
 _SKIP_MARKERS: Final = ("pyvenv.cfg",)
 """Files that mark a directory as containing no project code. `pyvenv.cfg` marks a virtual environment."""
 _DBT_SKIP_MARKERS: Final = (*_SKIP_MARKERS, "manifest.json", "partial_parse.msgpack")
@@ -72,7 +76,19 @@ def find_code_files(
     """
     files: dict[str, Path] = {}
     _collect_code_files(root, "", in_use, files, suffixes, in_dbt=False)
+    for project in [file.parent for file in files.values() if file.name == _DBT_PROJECT]:
+        files |= {os.path.relpath(file, root): file for file in _list_javascript_functions(project)}
     return files
+
+
+def _list_javascript_functions(project: Path) -> list[Path]:
+    """List the JavaScript files in a dbt project's function directories. dbt ignores any others."""
+    folders = ["functions"]
+    # dbt reports a project file that it can't read.
+    with suppress(Exception):
+        if b"function-paths" in (settings := (project / _DBT_PROJECT).read_bytes()):
+            folders = list(map(str, import_module("yaml").safe_load(settings)["function-paths"]))
+    return [file for folder in folders for file in sorted((project / folder).rglob("*.js")) if file.is_file()]
 
 
 def _collect_code_files(

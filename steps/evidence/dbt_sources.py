@@ -18,7 +18,7 @@ from typing import Any, Final
 from comity.node.os_utils.garbage_collection import pause_gc
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.code_files import hash_text, hash_text_file
+from comity.steps.evidence.code_files import DBT_JINJA_SUFFIXES, hash_text, hash_text_file
 
 DBT_PROJECT_FILE: Final = "dbt_project.yml"
 PACKAGE_MODELS: Final = ""
@@ -37,7 +37,7 @@ _CODE_SUFFIXES: Final = {
     "seed": (".csv",),
     "snapshot": (".sql",),
     "macro": (".sql",),
-    "function": (".sql", ".py"),
+    "function": (".sql", ".py", ".js"),
     "test": (),
     "analysis": (),
 }
@@ -85,6 +85,7 @@ class DbtSources:
         path.
         """
         self._shared, self._resources = _DbtResource(), defaultdict[str, _DbtResource](_DbtResource)
+        self._allows_jinja_files = False
         try:
             with pause_gc():
                 self.name = str(self._read_project())
@@ -169,7 +170,9 @@ class DbtSources:
     def _read_project(self) -> object:
         """Read all of the dbt project's files, and return the project's name."""
         project = _read_yaml(self.root / DBT_PROJECT_FILE)
-        files = list(_iter_project_files(self.root, project))
+        flags: Any = project.get("flags") or {}
+        self._allows_jinja_files = bool(flags.get("allow_jinja_file_extensions"))
+        files = list(_iter_project_files(self.root, project, with_jinja=self._allows_jinja_files))
         self._add_shared_files(".", set())
         self._shared.text = json.dumps(project.get("vars"), default=str, ensure_ascii=False)
         yaml_documents = [(path, _read_yaml(self.root / path)) for kind, path, _ in files if kind == "yaml"]
@@ -209,11 +212,11 @@ class DbtSources:
             }
             folder = self.root / "dbt_packages" / (package_names.get(project_path) or folder.name)
         settings = [name for name in _CONFIG_FILES if (folder / name).is_file()]
-        code = (
-            [path for _, path, _ in _iter_project_files(folder, _read_yaml(folder / DBT_PROJECT_FILE))]
-            if project_path != "."
-            else []
-        )
+        code: list[str] = []
+        if project_path != ".":
+            project = _read_yaml(folder / DBT_PROJECT_FILE)
+            files = _iter_project_files(folder, project, with_jinja=self._allows_jinja_files)
+            code = [path for _, path, _ in files]
         for name in (*settings, *code):
             self.file_locations[path := os.path.normpath(f"{project_path}/{name}")] = folder / name
             self._shared.files[path] = hash_text_file(folder / name)
@@ -249,7 +252,9 @@ def read_project_name(root: Path) -> str:
     return str(_read_yaml(root / DBT_PROJECT_FILE).get("name"))
 
 
-def _iter_project_files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
+def _iter_project_files(
+    root: Path, project: Any, *, with_jinja: bool
+) -> Iterator[tuple[str, str, list[str]]]:
     """Yield the kind, relative path, and configuration path of each file that dbt reads.
 
     The configuration path is the list of nested keys under which `dbt_project.yml` configures the file.
@@ -263,6 +268,8 @@ def _iter_project_files(root: Path, project: Any) -> Iterator[tuple[str, str, li
                 prefix = f"{path.as_posix()}/" if path.parts else ""
                 for name in sorted(name for name in names if name[0] not in ".#~"):
                     stem, suffix = os.path.splitext(name)  # noqa: PTH122  # runs for thousands of files
+                    if with_jinja and name.lower().endswith(DBT_JINJA_SUFFIXES):
+                        stem, suffix = os.path.splitext(stem)  # noqa: PTH122
                     if suffix.lower() in (*suffixes, ".yml", ".yaml"):
                         file_kind = kind if suffix.lower() in suffixes else "yaml"
                         yield file_kind, prefix + name, [*subfolder.parts, stem]

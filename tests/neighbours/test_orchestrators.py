@@ -243,7 +243,9 @@ def test_task_is_retried_after_database_outage(site):
 
 
 def test_airflow_task_masks_an_export_and_fails_for_a_refused_model_without_dagster(tmp_path):
-    programs = install_python_environment("dbt-command", "-e", ".[dbt]", "dbt-duckdb")
+    programs = install_python_environment(
+        "dbt-command", "-e", ".[dbt]", "dbt-duckdb", "--only-binary", "dbt-core-experimental-parser"
+    )
     assert not (programs / "dagster").exists()
     project = shutil.copytree(ROOT / "examples/dbt-command", tmp_path / "shop")
     (project / "models/refused.sql").write_text("select * from {{ ref('customers') }}")

@@ -94,3 +94,11 @@ def test_missing_or_hanging_executable_is_not_dbt_2(tmp_path: Path, monkeypatch:
 def test_dbt_1_is_recognized_without_starting_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(subprocess, "Popen")
     assert not is_dbt_2(DBT)
+
+
+@pytest.mark.parametrize("packages", [["dbt_core-2.0.0b2"], ["dbt_core-1.12.8", "dbt_oss-2.0.8"]])
+def test_dbt_2_is_recognized_with_the_launcher_of_dbt_1(tmp_path: Path, packages: list[str]) -> None:
+    for package in packages:
+        (tmp_path / f"lib/python3.13/site-packages/{package}.dist-info").mkdir(parents=True)
+    (tmp_path / "bin").mkdir()
+    assert is_dbt_2(write_executable(tmp_path / "bin/dbt", "# from dbt.cli.main import cli\necho dbt 2.0.0"))

@@ -117,9 +117,10 @@ def create_model(adapter, **settings):
     return FakeDbtAdapter(adapter, None).create_model("select * from people", **settings)
 
 
-def test_dynamic_table_export_must_be_created_with_a_column_list():
-    model, permitted = create_model("snowflake", materialized="dynamic_table"), export("id")
-    model.get_relation = lambda: SimpleNamespace(type="dynamic_table")
+@pytest.mark.parametrize("materialized", ["dynamic_table", "interactive_table"])
+def test_dynamic_table_export_must_be_created_with_a_column_list(materialized):
+    model, permitted = create_model("snowflake", materialized=materialized), export("id")
+    model.get_relation = lambda: SimpleNamespace(type=materialized)
     assert needs_explicit_columns(model, permitted)
     unknown = StoredQuery(model, permitted, None)
     with pytest.raises(UnwritableError):

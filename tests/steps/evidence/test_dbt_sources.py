@@ -14,7 +14,12 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, hash_code_files, is_changed_since
+from comity.steps.evidence.measurement import (
+    FILE_CLOCK_LAG_NS,
+    hash_code_files,
+    is_changed_since,
+    measure_code,
+)
 from comity.steps.evidence.sources import build_source_manifest
 from comity.steps.evidence.sources_for_review import find_asset_sources
 from waiting import PollTimer
@@ -180,3 +185,22 @@ def test_code_files_are_listed_by_normalized_relative_path(tmp_path: Path, name:
     path.parent.resolve().mkdir()
     path.touch()
     assert hash_code_files([path], root, "", "")[0][0] == os.path.relpath(path, root)
+
+
+@pytest.mark.parametrize(
+    ("settings", "file", "changed"),
+    [
+        ("flags: {allow_jinja_file_extensions: true}", "models/marts/stays.sql.j2", "stays"),
+        ("flags: {allow_jinja_file_extensions: true}", "macros/three.sql.jinja", MODELS),
+        ("flags: {allow_jinja_file_extensions: true}", "functions/half.sql.jinja2", MODELS),
+        ("", "functions/half.js", MODELS),
+        ("function-paths: [udfs]", "udfs/math/half.js", MODELS),
+        ("", "assets/chart.js", ""),
+    ],
+)
+def test_file_types_of_dbt_1_12_are_code(tmp_path: Path, settings: str, file: str, changed: str) -> None:
+    root, files = tmp_path / "study", FILES | {"dbt_project.yml": f"{FILES['dbt_project.yml']}\n{settings}"}
+    before, digest = lists_in(root, files | {file: "1"}), measure_code(root).digest
+    after = lists_in(root, {file: "2"})
+    assert [name for name in before if before[name] != after[name]] == changed.split()
+    assert (measure_code(root).digest != digest) == bool(changed)

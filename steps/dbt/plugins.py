@@ -1,0 +1,70 @@
+"""Keeps dbt plugins from skipping or cloning a model, and fails any model that succeeds without Comity's hook."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib import import_module
+from typing import Any, Final
+
+from comity.steps.dbt.patching import patch_method
+
+_FAILED_STATUSES: Final = ("error", "fail", "skipped", "runtime error")
+_BYPASS_MESSAGE: Final = (
+    "Comity: dbt reported this model as done without building it through Comity, so its permit was not applied"
+    " and it has no new record. A dbt plugin probably kept or cloned its table, which may now contain data that"
+    " your policy withholds. Disable the plugin, and rebuild the model."
+)
+
+
+def disable_state_plugin() -> None:
+    """Turn off dbt Labs' `dbt-state` plugin, which keeps or clones tables instead of building them."""
+
+    def load_plugins(original: Callable[[], Any], _: Mapping[str, Any]) -> Any:
+        # dbt has validated its variables by now. Version 1.12 would otherwise warn that it doesn't know this one.
+        os.environ["DBT_ENGINE_MANAGE_STATE"] = "false"
+        return original()
+
+    patch_method(import_module("dbt.plugins.manager").PluginManager, "from_modules", load_plugins)
+
+
+class BypassCheck:
+    """Tracks the models and batches that have reached Comity's hook, and fails any other that dbt reports as done."""
+
+    def __init__(self) -> None:
+        self._reached: set[tuple[str, int | None]] = set()
+
+    def install(self) -> None:
+        patch_method(import_module("dbt.task.runnable").GraphRunnableTask, "call_runner", self._watch_runner)
+
+    def mark_reached(self, runner: Any, node: Any) -> None:
+        self._reached.update([(node.unique_id, None), (node.unique_id, getattr(runner, "batch_idx", None))])
+
+    def is_bypassed(self, runner: Any, result: Any) -> bool:
+        if (runner.node.unique_id, getattr(runner, "batch_idx", None)) in self._reached:
+            return False
+        if result is not None and str(result.status) in _FAILED_STATUSES:
+            return False
+        # A microbatch model may have no batch to build.
+        return not hasattr(runner, "get_batches") or bool(runner.get_batches(runner.node))
+
+    def _watch_runner(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        """Patch the runner itself, because a plugin may replace the methods of its class at any time."""
+        runner = arguments["runner"]
+        is_building = isinstance(arguments["self"], import_module("dbt.task.run").RunTask)
+        if is_building and runner.node.is_refable and not runner.node.is_ephemeral_model:
+            # The innermost check comes before the result is logged or recorded. A plugin may skip it, too.
+            for method in ("compile_and_execute", "safe_run", "run_with_hooks"):
+                patch_method(runner, method, partial(self._check_result, runner))
+        return original()
+
+    def _check_result(self, runner: Any, original: Callable[[], Any], _: Mapping[str, Any]) -> Any:
+        started_at = time.time()
+        result = original()
+        if not self.is_bypassed(runner, result):
+            return result
+        result = runner.error_result(runner.node, _BYPASS_MESSAGE, started_at, [])
+        runner.node.update_event_status(node_status=result.status)
+        return result

@@ -1,0 +1,54 @@
+"""Finds the environment variables that decide the SQL of dbt models, so that an approval can depend on their values."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+_ENV_VAR_CALL: Final = re.compile(r"""\benv_var\s*\(\s*(?:var\s*=\s*)?\\*['"]([^'"\\]+)""")
+_SECRET_NAME: Final = re.compile(
+    r"SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|(API|ACCESS|PRIVATE)_?KEY|(^|_)(PWD|PASS)$", re.IGNORECASE
+)
+"""Matches dbt's prefix `DBT_ENV_SECRET` and other names of secrets, because a hash would let others test guesses."""
+
+
+def read_model_variables(manifest: Any, models: Iterable[str]) -> dict[str, str]:
+    """Return the variables that are set, aren't secret, and are read by the models or by what they compile in.
+
+    Variables that only other parts of the project read are left out, because they may differ in every run.
+    """
+    names, pending, seen = set[str](), list(models), set[str]()
+    while pending:
+        if (name := pending.pop()) in seen:
+            continue
+        seen.add(name)
+        if macro := manifest.macros.get(name):
+            names.update(_ENV_VAR_CALL.findall(macro.macro_sql))
+            pending += macro.depends_on.macros
+        elif source := manifest.sources.get(name):
+            names.update(_iter_yaml_variables(manifest.files.get(source.file_id), source.source_name))
+        elif node := manifest.nodes.get(name):
+            names.update(_iter_node_variables(manifest, node))
+            pending += node.depends_on.macros
+            pending += filter(lambda parent: _is_compiled_in(manifest, parent), node.depends_on_nodes)
+    return {name: os.environ[name] for name in names if name in os.environ and not _SECRET_NAME.search(name)}
+
+
+def _is_compiled_in(manifest: Any, name: str) -> bool:
+    return name not in manifest.nodes or bool(manifest.nodes[name].is_ephemeral_model)
+
+
+def _iter_node_variables(manifest: Any, node: Any) -> Iterator[str]:
+    # dbt tracks computed names too, but not the calls in branches that parsing skips, such as `is_incremental()`.
+    yield from _ENV_VAR_CALL.findall(f"{node.raw_code} {node.unrendered_config}")
+    for file in filter(None, map(manifest.files.get, (node.file_id, node.patch_path))):
+        yield from (
+            _iter_yaml_variables(file, node.name) if file.parse_file_type == "schema" else file.env_vars
+        )
+
+
+def _iter_yaml_variables(file: Any, entry: str) -> Iterator[str]:
+    for section in file.env_vars.values() if file is not None else ():
+        yield from section.get(entry, ())

@@ -1,0 +1,117 @@
+"""Tests the newest supported dbt, in new processes, because it can't be forked like the test environment's dbt."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from dbt_shop import Shop, select
+from study_coalitions import run_study_harness
+from system_tools import skip_or_fail_in_ci
+
+pytestmark = pytest.mark.slow
+
+PACKAGES = Path(sys.prefix, "current-dbt")
+PROGRAMS = Path(sys.executable).parent
+MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
+STATE_PLUGIN = """
+import os
+
+if os.environ.get("DBT_ENGINE_MANAGE_STATE") != "false":
+    raise RuntimeError("The plugin is on.")
+"""
+DEFINITIONS = """
+import dagster as dg
+from dagster_dbt import DbtCliResource, dbt_assets
+from comity.dagster_bridge import govern
+
+@dbt_assets(manifest="target/manifest.json")
+def shop(context, dbt: DbtCliResource):
+    yield from dbt.cli(["build"], context=context).stream()
+
+defs = govern(dg.Definitions(assets=[shop], resources={"dbt": DbtCliResource(project_dir=".")}))
+"""
+
+
+@pytest.fixture
+def shop():
+    if not PACKAGES.exists():
+        skip_or_fail_in_ci(f"{PACKAGES} is missing: scripts/test --landing installs it")
+    with run_study_harness() as harness:
+        yield Shop(harness)
+
+
+def run(shop, program, *arguments, status=0, **variables):
+    """Run a program in the project with the newest dbt, and return its standard output."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    settings = {
+        "COMITY_HOME": str(shop.node.home),
+        "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": f"{PACKAGES}{os.pathsep}{shop.harness.place}",
+        "DAGSTER_DISABLE_TELEMETRY": "1",
+    }
+    done = subprocess.run(
+        [PROGRAMS / program, *arguments],
+        cwd=shop.folder,
+        env=inherited | settings | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
+    new_home = str(shop.harness.place / "new")
+    run(shop, "comity", "init", "shop.example", "--closed", "--address", "none", COMITY_HOME=new_home)
+    assert "*/repeat_buyers" in (shop.folder / "comity/policy.toml").read_text()
+
+    shop.start()
+    (shop.harness.place / "dbt_state.py").write_text(STATE_PLUGIN)
+    run(shop, "comity-dbt", "--warn-error", "build")
+    artifact = json.loads((shop.folder / "target/run_results.json").read_text())
+    assert artifact["metadata"]["dbt_version"].startswith("1.12.")
+    assert shop.query("from repeat_buyers") == MASKED_ROWS
+
+    # Only dbt's `.env` file leads to the profile with the real database.
+    profiles = shop.folder / "profiles.yml"
+    (shop.harness.place / "profiles.yml").write_text(profiles.read_text())
+    profiles.write_text(profiles.read_text().replace("shop.duckdb", "other.duckdb"))
+    (shop.folder / ".env").write_text(f"DBT_ENGINE_PROFILES_DIR={shop.harness.place}")
+    shop.write(older=select("repeat_buyers"))
+    shop.query("create table older as from repeat_buyers")
+    assert len(json.loads(run(shop, "comity", "adopt", "older", "--json"))["adopted"]) == 1
+    report = json.loads(run(shop, "comity", "inspect", "*", "--json"))
+    assert [entry["status"] for entry in report["assets"]] == ["matches"] * 3
+
+
+def test_dagster_run_masks_the_model_as_it_is_now_written(shop):
+    shop.start()
+    shop.write(repeat_buyers=select("customers") + " -- Repeat buyers: where orders > 1")
+    (shop.folder / "definitions.py").write_text(DEFINITIONS)
+    run(shop, "dbt", "parse")
+    # This edit changes only whitespace, which dbt's partial parsing ignores.
+    shop.write(repeat_buyers=select("customers") + " -- Repeat buyers:\nwhere orders > 1")
+    (shop.harness.place / "dbt_state.py").write_text(
+        STATE_PLUGIN.replace("if ", 'if "DAGSTER_DBT_CLI" in os.environ and ')
+    )
+    run(shop, "dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*")
+    assert shop.query("from repeat_buyers") == MASKED_ROWS
+    assert shop.node.get_latest_version("repeat_buyers")["rows"] == 2
+
+
+def test_v2_parser_is_refused(shop):
+    shop.start()
+    run(shop, "dbt", "parse")
+    parser = shop.harness.place / "parser"
+    parser.write_text(
+        '#!/bin/sh\nwhile [ "$1" != --target-path ]; do shift; done\ncp target/manifest.json "$2"\n'
+    )
+    parser.chmod(0o755)
+    output = run(shop, "comity", "dbt", "--use-v2-parser", "--v2-parser", parser, "build", status=2)
+    assert "--no-use-v2-parser" in output
+    assert shop.query("show tables") == []

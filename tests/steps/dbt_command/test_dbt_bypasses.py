@@ -1,0 +1,102 @@
+"""Tests that plugins, dbt's parse cache, and environment variables can't change a build without Comity noticing."""
+
+import os
+
+import pytest
+
+from dbt_projects import GovernedRun
+from dbt_shop import select
+from permits import build_permitted_output
+from study_coalitions import APPROVED, DEFERRED, build_asset_rule, create_approver
+
+pytestmark = pytest.mark.slow
+
+PLUGIN = """
+import os
+from dbt.adapters.duckdb.plugins import BasePlugin as Plugin
+from dbt.contracts.results import RunResult, RunStatus
+from dbt.task import run
+
+owner, method = os.environ["REPLACED"].split(".")
+original = getattr(getattr(run, owner), method)
+
+def replace(runner, *arguments):
+    if runner.node.name != "repeat_buyers":
+        return original(runner, *arguments)
+    return RunResult.from_node(runner.node, RunStatus.Success, "Reused")
+
+setattr(getattr(run, owner), method, replace)
+"""
+BATCHES = """{{ config(materialized='incremental', incremental_strategy='microbatch', event_time='made',
+    batch_size='year', begin='2026-01-01') }} select 1 as id, 'a' as email, 'b' as region, now() as made"""
+
+
+def add_plugin(shop):
+    """Add a plugin that skips one model. The adapter loads it, because the fork server has cached dbt's own."""
+    (shop.harness.place / "skipping.py").write_text(PLUGIN)
+    settings = f"path: shop.duckdb\n      module_paths: [{shop.harness.place}]\n      plugins: [{{module: skipping}}]"
+    profiles = shop.folder / "profiles.yml"
+    profiles.write_text(profiles.read_text().replace("path: shop.duckdb", settings))
+
+
+@pytest.mark.parametrize(
+    "replaced",
+    [
+        "ModelRunner.execute",
+        "ModelRunner.run_with_hooks",
+        "MicrobatchModelRunner.execute",
+        "MicrobatchBatchRunner.execute",
+    ],
+)
+def test_model_that_a_plugin_skips_fails_without_a_record(shop, replaced):
+    shop.start()
+    add_plugin(shop)
+    shop.write(reader=select("repeat_buyers"))
+    if replaced.startswith("Microbatch"):
+        shop.write(repeat_buyers=BATCHES)
+    done = shop.dbt("--json", "build", REPLACED=replaced)
+    done.expect(1, customers="success", repeat_buyers="error", reader="skipped")
+    assert done.report["models"]["repeat_buyers"]["status"] != "success"
+    assert not done.report["models"]["repeat_buyers"]["record"]
+
+
+def test_model_that_a_plugin_skips_fails_in_the_process_that_dagster_starts(shop, monkeypatch):
+    add_plugin(shop)
+    monkeypatch.setenv("REPLACED", "ModelRunner.execute")
+    monkeypatch.setenv("COMITY_GOVERNED", "1")
+    models = {
+        "seed.shop.customers": build_permitted_output("customers", [], []),
+        "model.shop.repeat_buyers": build_permitted_output("repeat_buyers", [], []),
+    }
+    done = GovernedRun(shop.folder, "build", models=models)
+    assert [done.results[model][0] for model in models] == ["success", "error"]
+
+
+def test_edited_yaml_runs_although_its_timestamp_is_unchanged(shop):
+    shop.start()
+    file = shop.folder / "seeds/schema.yml"
+    for alias in ("before", "after"):
+        file.write_text(f"seeds: [{{name: customers, config: {{alias: {alias}_edit}}}}]")
+        os.utime(file, (1_000, 1_000))
+        shop.dbt("seed").expect(0)
+    assert ("after_edit",) in shop.query("show tables")
+
+
+def test_approval_covers_only_the_variables_that_the_model_reads(shop):
+    shop.start(build_asset_rule("approved", DEFERRED, APPROVED))
+    shop.write(
+        "macros", get_region="{% macro get_region() %}{{ env_var('REGION') if execute }}{% endmacro %}"
+    )
+    shop.write(
+        inlined="{{ config(materialized='ephemeral') }} select '{{ get_region() }}' as region",
+        approved=select("inlined") + " -- {{ env_var('API_TOKEN') }}",
+        other="select {{ env_var('RUN') }} as id",
+    )
+
+    def build(**variables):
+        values = {"REGION": "north", "API_TOKEN": "one", "RUN": "1"} | variables
+        return shop.dbt("--json", "--wait", "0", "build", "--select", "approved", **values)
+
+    create_approver(shop.node, "home")(build().expect(1).report["intent"])
+    build(REGION="south").expect(1, approved="error")
+    build(API_TOKEN="two", RUN="2").expect(0, approved="success")
