@@ -40,6 +40,7 @@ nav:
       - Delta and Iceberg: lakes.md
       - dbt: dbt.md
       - dbt without Dagster: dbt-command.md
+      - Overlapping dbt jobs: dbt-jobs.md
       - dbt on warehouses: dbt-warehouses.md
       - dbt targets and versions: dbt-relations.md
       - Python, Airflow, Prefect: python.md

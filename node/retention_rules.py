@@ -137,6 +137,7 @@ FILES: Final = (
     FileRetentionRule(r"rules\.sha256", "left out", "anew", "only a local node has it"),
     FileRetentionRule(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
     FileRetentionRule(r"protected-relations\.jsonl", "left out", "anew", "it is derived from the store"),
+    FileRetentionRule(r"leases\.json", "left out", "lost", "running steps request them again"),
     FileRetentionRule(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
     FileRetentionRule(
         r"shares\.json", "copied", "returns", "they wait for the confirmation", per_coalition=True

@@ -26,6 +26,7 @@ from comity.gossip.transport import RequestHandler
 from comity.node.agents.runners import RunnerManager
 from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
+from comity.node.api.leases import LeaseQueue
 from comity.node.api.share_service import ShareService
 from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
 from comity.node.client.problems import join_sentences
@@ -679,6 +680,10 @@ class _Node:
         return ShareService(self.directory.home, self.directory.config)
 
     @cached_property
+    def leases(self) -> LeaseQueue:
+        return LeaseQueue(self.directory.home.leases, self.first_service.core.clock)
+
+    @cached_property
     def invitations(self) -> InvitationServer:
         return InvitationServer(self.directory.home, self._inviting, self.nursery)
 
@@ -701,6 +706,7 @@ class _Node:
             self.invitations,
             self.site,
             self.sharing,
+            self.leases,
         )
         return RequestContext(service, dependencies)
 

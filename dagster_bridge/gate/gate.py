@@ -68,6 +68,7 @@ from comity.dagster_bridge.introspection.step_facts import (
     collect_step_facts,
     get_step_asset_id,
     get_step_outputs_and_ancestors,
+    list_step_view_sources,
 )
 from comity.dagster_bridge.ungoverned_tests import is_in_test_mode, log_ungoverned_step
 from comity.node.client import (
@@ -182,6 +183,8 @@ class _CachedDecision:
     step: GovernedStep | None = None
     dbt: DbtModels | None = None
     """The plan for the step's dbt commands, if they have no permit."""
+    lease: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    """Closing this releases the lease of a dbt step."""
 
 
 class Gate:
@@ -347,6 +350,10 @@ class Gate:
             self.on_outputs_stored(context)
         with contextlib.suppress(Exception):
             self._report_failure(context, step, error)
+
+    def on_attempt_ended(self, context: StepExecutionContext) -> None:
+        """Release a dbt step's lease, now that the step has recorded or reported all of its models."""
+        self._get_cached_decision(context).lease.close()
 
     def _report_failure(
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
@@ -541,7 +548,7 @@ class Gate:
         Raises:
             `StepError`: if the step is refused, is still deferred, or can't get a required decision.
         """
-        step_key, started_at = context.step.key, self._clock()
+        step_key = context.step.key
         options = self.resolve_options(context)
         if isinstance(options.home, WorkerAccess) and facts.has_no_assets:
             # No policy can cover this step, so it doesn't have to wait during an outage.
@@ -561,6 +568,8 @@ class Gate:
                 options.code,
                 load_asset_sources(options.sources, facts.output_assets),
             )
+            self._take_dbt_lease(context, client, request)
+            started_at = client.clock()
             response = request_decision(client, request, self.options.wait_max_s, log_wait, code.root)
         except (NodeError, ConfigError) as exc:
             require_unenforced_step(step_key, exc, self.options.home, facts.output_assets, facts.ancestors)
@@ -593,6 +602,21 @@ class Gate:
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
         raise build_not_permitted_error(step_key, response, client.clock() - started_at, _REEXECUTE_HINT)
+
+    def _take_dbt_lease(
+        self, context: StepExecutionContext, client: RetryingClient, request: StepRequest
+    ) -> None:
+        """If the step runs dbt, wait for the overlapping jobs, and make later ones wait until this attempt ends."""
+        # Only a step that builds dbt models can write some of its outputs without the others.
+        if request.together and "dagster_dbt/select" not in context.op_def.tags:
+            return
+        from comity.steps.lifecycle.leases import hold_lease
+
+        lease = self._get_cached_decision(context).lease
+        # A step that asks again after an error must not wait for itself.
+        lease.close()
+        notify = partial(context.log.info, "Comity: %s")
+        lease.enter_context(hold_lease(client, request, list_step_view_sources(context), notify))
 
     def _check_shares(
         self, context: StepExecutionContext, client: NodeClient, options: GateOptions, response: StepResponse

@@ -33,7 +33,7 @@ from dagster._core.definitions.target import AutomationTarget
 from dagster._core.definitions.utils import NoValueSentinel
 from dagster._core.errors import DagsterExecutionHandleOutputError, DagsterInvariantViolationError
 from dagster._core.execution.context.system import StepExecutionContext
-from dagster._core.execution.plan import execute_step
+from dagster._core.execution.plan import execute_plan, execute_step
 from dagster._core.execution.plan import inputs as plan_inputs
 from dagster._core.execution.plan.utils import op_execution_error_boundary
 from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
@@ -42,6 +42,7 @@ from dagster._core.storage.upath_io_manager import UPathIOManager
 from dagster_shared.check import CheckError
 
 from comity.dagster_bridge.introspection.version_check import (
+    ATTEMPT_STEP,
     BUILD_ASSET_EVENTS,
     CAPTURE_STEP_EXCEPTION,
     CREATE_REPOSITORY,
@@ -95,6 +96,10 @@ class ComputeGate(Protocol):
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Handle the failure of a step, given the error that Dagster displays."""
+        ...
+
+    def on_attempt_ended(self, context: StepExecutionContext) -> None:
+        """Handle the end of an attempt, whether the step has succeeded, failed, or is going to be retried."""
         ...
 
     def check_mappings(self, context: StepExecutionContext) -> None:
@@ -551,6 +556,14 @@ def _install_result_hooks() -> None:
         yield from iterate(context, results)
         if (gate := get_op_gate(context.op_def)) is not None:
             gate.on_outputs_stored(context)
+
+    @patch_function(execute_plan, ATTEMPT_STEP)
+    def attempt_step(attempt: Any, context: StepExecutionContext, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        try:
+            yield from attempt(context, *args, **kwargs)
+        finally:
+            if (gate := get_op_gate(context.op_def)) is not None:
+                gate.on_attempt_ended(context)
 
     @patch_function(dg.OpExecutionContext, LOG_EVENT)
     def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:

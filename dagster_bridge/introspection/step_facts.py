@@ -18,6 +18,7 @@ from comity.dagster_bridge.introspection.asset_facts import (
     find_input_keys,
     get_asset_id_from_graph,
     iter_output_specs,
+    trace_view_sources,
 )
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import find_step_export_signals
@@ -136,6 +137,16 @@ def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[froze
     return collect_output_and_upstream_ids(
         context.job_def.asset_layer.asset_graph, keys, _collect_input_keys(context, keys)
     )
+
+
+def list_step_view_sources(context: StepExecutionContext) -> list[str]:
+    """Return the IDs of the assets that a step reads through the dbt views among its inputs."""
+    graph = context.job_def.asset_layer.asset_graph
+    sources = set[dg.AssetKey]()
+    for key in _collect_input_keys(context, _list_output_keys(context)):
+        sources |= trace_view_sources(graph, key)[1]
+    full_graph = getattr(graph, "source_asset_graph", graph)
+    return sorted(get_asset_id_from_graph(full_graph, source) for source in sources)
 
 
 def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:

@@ -50,6 +50,8 @@ CREATE_EXECUTOR: Final = "create_executor"
 """The function that a run worker calls once, after it loads the definitions and before it starts any step."""
 EXECUTE_STEP: Final = "core_dagster_event_sequence_for_step"
 """The generator that executes a step, from loading its inputs to storing its outputs."""
+ATTEMPT_STEP: Final = "dagster_event_sequence_for_step"
+"""The generator around `EXECUTE_STEP` that turns the step's errors into failures and retries."""
 
 _EXISTS_ONLY: Final = 0
 _INSTANCE_ATTRIBUTE: Final = -1
@@ -96,7 +98,7 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     },
     "dagster._core.executor.child_process_executor": {EXECUTE_IN_CHILD: _EXISTS_ONLY},
     "dagster._core.execution.context_creation_job": {CREATE_EXECUTOR: 1},
-    "dagster._core.execution.plan.execute_plan": {EXECUTE_STEP: 1},
+    "dagster._core.execution.plan.execute_plan": {EXECUTE_STEP: 1, ATTEMPT_STEP: 2},
     "dagster._core.definitions.node_definition:NodeDefinition": {"_tags": _INSTANCE_ATTRIBUTE},
     "dagster:JobDefinition": {"all_node_defs": _EXISTS_ONLY, "asset_layer": _EXISTS_ONLY},
     "dagster:RepositoryDefinition": {"asset_graph": _EXISTS_ONLY},

@@ -30,6 +30,7 @@ from comity.node.api import (
     inspection_routes,
     key_routes,
     launch_routes,
+    lease_routes,
     operator_routes,
     pool_routes,
     reader_routes,
@@ -49,6 +50,7 @@ from comity.protocol.errors import ComityError, DecodeError, TransportError, Ver
 _OPERATIONS: Final = (
     *bridge_routes.routes.operations,
     *stored_data_routes.routes.operations,
+    *lease_routes.routes.operations,
     *launch_routes.routes.operations,
     *agent_routes.routes.operations,
     *agent_routes.reader_routes.operations,

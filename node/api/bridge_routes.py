@@ -116,6 +116,7 @@ from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
 from comity.node.intents.execution.stop_observations import record_stop
+from comity.node.intents.execution.unrecorded_writes import track_unrecorded_writes
 from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
@@ -363,13 +364,14 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
             if output.subjects:
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
-        response = materializations.record_materialization(
-            at.core,
-            body,
-            is_retry=at.retry_age_s is not None,
-            workload=at.workload,
-            files=sharing.files if is_shared() else None,
-        )
+        with track_unrecorded_writes(at.core, body):
+            response = materializations.record_materialization(
+                at.core,
+                body,
+                is_retry=at.retry_age_s is not None,
+                workload=at.workload,
+                files=sharing.files if is_shared() else None,
+            )
         # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
         # remains a separate dataset.
         lineage_outbox.save_dataset_locations(at.core, body, response)

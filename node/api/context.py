@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.runners import RunnerManager
+from comity.node.api.leases import LeaseQueue
 from comity.node.api.operations import FromRequest, OperationGroup
 from comity.node.api.request_coalition import select_core_by_name, select_core_by_subject
 from comity.node.api.share_service import ShareService
@@ -92,6 +93,7 @@ class ApiDependencies:
         witnessing: The task that gets the coalition's log cosigned.
         site: The component that responds to pooled queries.
         sharing: The service that stores the files of shared assets.
+        leases: The leases that dbt steps hold or wait for.
     """
 
     config: Config
@@ -109,6 +111,7 @@ class ApiDependencies:
     invitations: InvitationServer
     site: Site
     sharing: ShareService
+    leases: LeaseQueue
 
 
 @dataclass(frozen=True, slots=True)

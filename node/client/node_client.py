@@ -111,6 +111,7 @@ if TYPE_CHECKING:
         LaunchResponse,
         RunStatusRequest,
     )
+    from comity.node.client.lease_schemas import LeaseEndRequest, LeaseRequest, LeaseResponse
     from comity.node.client.list_filters import ListFilter, ListPage
     from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
     from comity.node.client.responses import (
@@ -315,6 +316,16 @@ class NodeClient:
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quote_url_part(intent)}{query}", StepResponse, wait_s=wait_s)
+
+    def request_lease(self, form: LeaseRequest) -> LeaseResponse:
+        """Request or renew a dbt step's lease on its outputs and inputs, without waiting for it."""
+        from comity.node.client.lease_schemas import LeaseResponse
+
+        return self._post("/v1/leases", form, LeaseResponse)
+
+    def release_lease(self, form: LeaseEndRequest) -> None:
+        """Release a dbt step's lease, or stop waiting for it."""
+        self._post("/v1/leases/ended", form, type(form))
 
     def get_compared_columns(self, intent: str) -> ComparedColumns:
         """Get the classified columns of a permitted step's inputs."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
@@ -11,9 +11,13 @@ from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.versions import Version, is_adopted
 from comity.node.messages.escaping import quote_for_shell
 
-_OVERWRITE_PHRASES: Final[dict[GapKind, str]] = {
+GapReason: TypeAlias = GapKind | Literal["unrecorded_write"]
+"""Released clients reject unknown kinds of gap, so `unrecorded_write` is reported with the kind `lost_write`."""
+
+_OVERWRITE_PHRASES: Final[dict[GapReason, str]] = {
     "audit_mode": "may have been overwritten in audit mode since its latest record",
     "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
+    "unrecorded_write": "was overwritten by a step whose result could not be recorded",
     "hash_mismatch": "differs from its latest record, which predates a node restore or an unfinished build",
     "view_source": "has changed since the view was recorded, or has no record",
 }
@@ -24,7 +28,7 @@ def format_version_label(core: CoalitionCore, version: Version) -> str:
     return f"{name} (partition {version.body.partition})" if version.body.partition else name
 
 
-def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapKind) -> RecordGap:
+def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapReason) -> RecordGap:
     name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
     message = (
         f"{format_version_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
@@ -42,10 +46,15 @@ def describe_unreadable_facts(core: CoalitionCore, version: Version, kind: GapKi
     return RecordGap(kind, version.body.asset, message, error.hint)
 
 
-def describe_gap(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
+def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> RecordGap:
     asset, label = version.body.asset, format_version_label(core, version)
     name = format_local_asset_name(core, asset)
     rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
+    if kind == "unrecorded_write":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
+        return RecordGap(
+            "lost_write", asset, message, f"Materialize {label} again, and then any views of it."
+        )
     if kind == "audit_mode":
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (

@@ -24,6 +24,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.node.derived_state.gap_descriptions import (
+    GapReason,
     describe_gap,
     describe_unreadable_facts,
     describe_view_gap,
@@ -63,6 +64,9 @@ class KnownWrites:
 
 
 NO_KNOWN_WRITES: Final = KnownWrites()
+_LOST_IN_RESTORE: Final = 1
+_UNRECORDED: Final = 2
+"""The nonzero values of `VersionFactsRow.has_lost_write`."""
 
 
 def find_record_gaps(
@@ -88,7 +92,7 @@ def find_record_gaps(
         return [describe_unreadable_facts(core, version, kind)]
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [describe_gap(core, version, kind) for kind in overwrites]
-    changes = dict[str, GapKind](_iter_changed_sources(core, version, known))
+    changes = dict[str, GapReason](_iter_changed_sources(core, version, known))
     gaps += [describe_view_gap(core, version, *change) for change in sorted(changes.items())]
     if not only_blocking:
         if has_unfinished_start(core, version, except_intent):
@@ -121,7 +125,7 @@ def remember_view(core: CoalitionCore, version_id: bytes, sources: Sequence[str]
     """Save that a new version is a view of `sources`, which its record doesn't say, for readers that can't tell."""
     ids = sorted(resolve_asset_id(core, name) for name in sources)
     version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
-    _save_facts(core, version, msgspec.json.encode(ids), has_lost_write=False)
+    _save_facts(core, version, msgspec.json.encode(ids), lost_write=0)
 
 
 def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) -> None:
@@ -129,11 +133,22 @@ def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) ->
     for asset, partition in known.lost_writes:
         for coalition, version in list_latest_versions(core, asset, partition, realm)[:1]:
             if version.header.realm == realm and _predates_restore(coalition, version):
-                facts = _find_facts(core, version)
-                _save_facts(core, version, facts.view_sources if facts else b"", has_lost_write=True)
+                _save_lost_write(core, version, _LOST_IN_RESTORE)
 
 
-def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, has_lost_write: bool) -> None:
+def remember_unrecorded_write(core: CoalitionCore, asset: str, partition: str, realm: str) -> None:
+    """Save that a partition's latest version was overwritten by a step whose result the node didn't record."""
+    for _, version in list_latest_versions(core, asset, partition, realm)[:1]:
+        if version.header.realm == realm:
+            _save_lost_write(core, version, _UNRECORDED)
+
+
+def _save_lost_write(core: CoalitionCore, version: Version, lost_write: int) -> None:
+    facts = _find_facts(core, version)
+    _save_facts(core, version, facts.view_sources if facts else b"", lost_write=lost_write)
+
+
+def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, lost_write: int) -> None:
     body = version.body
     core.coalitions.node_state.save(
         VersionFactsRow(
@@ -142,7 +157,7 @@ def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, h
             body.partition,
             body.generation,
             view_sources,
-            int(has_lost_write),
+            lost_write,
         )
     )
 
@@ -161,14 +176,16 @@ def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None
 # Writes to the asset itself
 
 
-def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[GapKind]:
+def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) -> Iterator[GapReason]:
     slot = (version.body.asset, version.body.partition)
     if _was_in_audit_mode(core, version):
         yield "audit_mode"
-    if _predates_restore(core, version):
-        facts = _find_facts(core, version)
-        if slot in known.lost_writes or (facts and facts.has_lost_write):
-            yield "lost_write"
+    facts = _find_facts(core, version) if _needs_facts(core, version) else None
+    lost_write = facts.has_lost_write if facts else 0
+    if lost_write == _UNRECORDED:
+        yield "unrecorded_write"
+    elif (lost_write or slot in known.lost_writes) and _predates_restore(core, version):
+        yield "lost_write"
     if slot in known.hash_mismatches:
         yield "hash_mismatch"
 
@@ -245,7 +262,7 @@ def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWr
 
 def _iter_changed_sources(
     core: CoalitionCore, version: Version, known: KnownWrites
-) -> Iterator[tuple[str, GapKind]]:
+) -> Iterator[tuple[str, GapReason]]:
     """Yield each source that may have changed, with the reason. This follows only the views that haven't changed.
 
     The reason is the source's own gap, or `view_source` if the source has a newer version or no record.
@@ -259,7 +276,7 @@ def _iter_changed_sources(
         view = find_original_version(coalition, view)
         for asset, recorded in sources.items():
             latest, is_changed = _compare_source(coalition, view, asset, recorded)
-            changes: list[GapKind] = [kind for pair in latest for kind in _iter_overwrites(*pair, known)]
+            changes: list[GapReason] = [kind for pair in latest for kind in _iter_overwrites(*pair, known)]
             if _predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known):
                 changes.append("lost_write")
             if is_changed:

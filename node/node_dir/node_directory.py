@@ -97,6 +97,8 @@ class NodeDirectory:
     """The patterns of the assets that signed policies govern, for programs that run while the node is down."""
     protected_relations = SubPath("protected-relations.jsonl")
     """The dbt tables that were last built with protections, for dbt commands that run while the node is down."""
+    leases = SubPath("leases.json")
+    """The leases that dbt steps hold, so that overlapping jobs keep waiting after a restart."""
     audit_mode_file = SubPath(AUDIT_MODE_FILE)
     """The patterns of the assets that are in audit mode."""
     expiry_dismissals = SubPath("let-end.json")

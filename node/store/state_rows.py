@@ -161,7 +161,8 @@ class VersionFactsRow(NodeRow, frozen=True):
     Attributes:
         generation: the version that the row describes. The row is ignored once there is a later version.
         view_sources: if the version is a view, the IDs of the assets that it reads, as JSON. Otherwise empty.
-        has_lost_write: 1 if a pipeline found a later write whose record a restore lost.
+        has_lost_write: 1 if a pipeline found a later write whose record a restore lost, or 2 if the node
+            refused to record a later write.
     """
 
     table = "version_facts"

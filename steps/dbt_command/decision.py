@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -25,6 +26,7 @@ from comity.steps.lifecycle.errors import (
     StepError,
     StepRefused,
 )
+from comity.steps.lifecycle.leases import hold_lease
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
@@ -65,8 +67,12 @@ def find_preview(credential: str) -> str:
     return detect_preview(os.environ) or (credential if credential.startswith(PREVIEW_PREFIX) else "")
 
 
-def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepLifecycle | None:
+def request_permits(
+    task: DbtTask, code: CodeMeasurement, options: CommandOptions, stack: ExitStack | None = None
+) -> StepLifecycle | None:
     """Return the command as a step that may run, or `None` if the node fails but the command doesn't need it.
+
+    If `stack` is given, the command first waits for overlapping jobs, and holds its lease until the stack is closed.
 
     Raises:
         `StepError`: if all models are refused or still deferred, or a required decision can't be obtained.
@@ -81,6 +87,8 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
 
     try:
         client = RetryingClient(create_node_client(options.node), outage_wait_s, notify=log_to_dbt)
+        if stack is not None:
+            _take_lease(task, client, request, stack)
         started_at = client.clock()
         response = request_decision(client, request, options.wait_s, log_wait, code.root)
     except (NodeError, ConfigError) as exc:
@@ -93,6 +101,16 @@ def request_permits(task: DbtTask, code: CodeMeasurement, options: CommandOption
     if outputs:
         _warn_about_declarations(task, client)
     return StepLifecycle(client, request, response, code, wait_max_s=options.wait_s)
+
+
+def _take_lease(task: DbtTask, client: RetryingClient, request: StepRequest, stack: ExitStack) -> None:
+    view_sources = set[str]()
+    for spec in request.inputs:
+        view_sources.update(*task.project.collect_write_evidence(spec.asset).view_sources.values())
+    stack.enter_context(hold_lease(client, request, sorted(view_sources), log_to_dbt))
+    # dbt-duckdb keeps its database file locked until the process exits, which would fail the next job.
+    if close_database := getattr(task.adapter.connections, "close_all_connections", None):
+        stack.callback(close_database)
 
 
 def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepRequest:

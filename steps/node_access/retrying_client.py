@@ -99,6 +99,10 @@ class RetryingClient(AttestingClient):
         return self._clock() - self.outage_s
 
     @property
+    def outage_wait_s(self) -> float:
+        return self._wait_s
+
+    @property
     def is_reconnecting(self) -> bool:
         """Whether a worker's node has only just returned, so that partners may wrongly appear to be offline."""
         ended_at = _outage_ended_at.get(str(self._address), float("-inf"))

@@ -123,6 +123,8 @@ BRIDGE = [
     ("POST", "/v1/inspections"),
     ("POST", "/v1/latest-records"),
     ("POST", "/v1/relations"),
+    ("POST", "/v1/leases"),
+    ("POST", "/v1/leases/ended"),
     ("POST", "/v1/adoption-plans"),
     ("POST", "/v1/subject-keys"),
     ("POST", "/v1/values"),

@@ -1,0 +1,115 @@
+"""Queues the leases of dbt steps, so that overlapping jobs wait for each other.
+
+A lease is exclusive on a step's outputs and shared on its inputs, within one environment. A step gets all of its assets
+at once, so there is no deadlock. It gets them after the earlier requests that conflict with it, so no step starves.
+
+A lease only orders work. It isn't signed, and no permit or record depends on it. Use this module on the worker thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.client.problems import RequestRefusedError
+from comity.node.clock import Clock
+from comity.node.node_dir.private_files import write_file
+from comity.protocol.errors import ConfigError
+
+LEASE_S: Final = 120.0
+"""How long a lease, or a place in the queue, lasts after the step's latest request."""
+RESTART_GRACE_S: Final = 30.0
+"""How long a restarted node keeps the leases of its previous run. That is three heartbeats, and no more, because a step
+that ended during the outage couldn't release its lease.
+"""
+LEASES_PER_CALLER_MAX: Final = 1_024
+"""The number of leases that one worker, or all local programs together, can hold or wait for. Each needs a process."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """One step's lease. `outputs` and `inputs` map asset IDs to partitions, where `""` stands for all of them."""
+
+    caller: str
+    realm: str
+    run: str
+    step: str
+    outputs: dict[str, set[str]]
+    inputs: dict[str, set[str]]
+    is_held: bool = False
+    expires_at: float = 0.0
+
+    def list_conflicts(self, other: Lease) -> list[str]:
+        """Return the assets that keep the two steps from running at the same time."""
+        if self.realm != other.realm:
+            return []
+        assets = set(_iter_overlaps(self.outputs, other.outputs))
+        assets.update(_iter_overlaps(self.outputs, other.inputs))
+        assets.update(_iter_overlaps(self.inputs, other.outputs))
+        return sorted(assets)
+
+
+def _iter_overlaps(first: Mapping[str, set[str]], second: Mapping[str, set[str]]) -> Iterator[str]:
+    for asset in first.keys() & second.keys():
+        if "" in first[asset] or "" in second[asset] or not first[asset].isdisjoint(second[asset]):
+            yield asset
+
+
+class LeaseQueue:
+    """The leases in order of arrival. Those that are held are saved to `path`, so that they survive a restart."""
+
+    def __init__(self, path: Path, clock: Clock) -> None:
+        self._path = path
+        self._clock = clock
+        self._leases: dict[str, Lease] = {}
+        with suppress(OSError, msgspec.DecodeError, UnicodeError):
+            self._leases = msgspec.json.decode(path.read_bytes(), type=dict[str, Lease])
+        for lease in self._leases.values():
+            lease.expires_at = clock.monotonic() + RESTART_GRACE_S
+
+    def renew(self, key: str) -> Lease | None:
+        """Extend a lease that is held or awaited, and return it. Return `None` if it is unknown or has expired."""
+        now = self._clock.monotonic()
+        for expired in [other for other, lease in self._leases.items() if lease.expires_at <= now]:
+            self.remove(expired)
+        if (lease := self._leases.get(key)) is not None:
+            lease.expires_at = now + LEASE_S
+        return lease
+
+    def add(self, key: str, lease: Lease) -> None:
+        """Put a new lease at the end of the queue, or raise `RequestRefusedError` if its caller has too many."""
+        if sum(other.caller == lease.caller for other in self._leases.values()) >= LEASES_PER_CALLER_MAX:
+            message = f"{LEASES_PER_CALLER_MAX:,} of this caller's dbt steps are already running or waiting."
+            raise RequestRefusedError("busy", message, 503)
+        lease.expires_at = self._clock.monotonic() + LEASE_S
+        self._leases[key] = lease
+
+    def grant_or_find_blocker(self, lease: Lease) -> Lease | None:
+        """Grant a queued lease if its turn has come, or else return the first lease that it has to wait for."""
+        if lease.is_held:
+            return None
+        # A later lease is never granted if it conflicts with this one, so only the earlier ones matter.
+        for other in self._leases.values():
+            if other is lease:
+                break
+            if lease.list_conflicts(other):
+                return other
+        lease.is_held = True
+        self._save()
+        return None
+
+    def remove(self, key: str) -> None:
+        lease = self._leases.pop(key, None)
+        if lease is not None and lease.is_held:
+            self._save()
+
+    def _save(self) -> None:
+        held = {key: lease for key, lease in self._leases.items() if lease.is_held}
+        # If the file can't be written, a step's next heartbeat requests its lease again after a restart.
+        with suppress(ConfigError):
+            write_file(self._path, msgspec.json.encode(held))

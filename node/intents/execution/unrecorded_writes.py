@@ -1,0 +1,57 @@
+"""Opens a gap in an asset's latest record when the node refuses to record data that a step has already stored."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.step_schemas import MaterializationRequest
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.record_gaps import remember_unrecorded_write
+from comity.node.derived_state.versions import list_intent_execution_records
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
+
+
+@contextmanager
+def track_unrecorded_writes(core: CoalitionCore, request: MaterializationRequest) -> Generator[None]:
+    """If the block refuses a request, remember the dbt models and unhashed data that the request describes.
+
+    Those are written in place. For any other data, either the step discards the new version, or readers hash it.
+    """
+    try:
+        yield
+    except RequestRefusedError as refusal:
+        # A client repeats its request after a server error.
+        if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            for output in (request, *request.also):
+                if output.build is not None or output.bound_by == "nothing":
+                    with suppress(RequestRefusedError):
+                        _remember_if_started(core, output)
+        raise
+
+
+def _remember_if_started(core: CoalitionCore, output: MaterializationRequest) -> None:
+    """Open the gap only for work that started under a permit and has no record, so no other asset can be blocked."""
+    start_id = parse_hex_id(output.start, "start")
+    coalition = core.coalitions.find_core_with_record(start_id, core)
+    start = coalition.record_set.get(start_id, Start)
+    linked = list_linked_intents(core, parse_hex_id(output.intent, "intent"))
+    if start is None or (coalition, start.body.intent) not in linked:
+        return
+    intent = coalition.record_set.get(start.body.intent, Intent)
+    if intent is None or intent.body.run.is_adoption:
+        return
+    if start.body.asset != resolve_asset_id(core, output.asset) or not start.body.covers(output.partition):
+        return
+    for record in list_intent_execution_records(coalition, intent.id):
+        body = record.body
+        if isinstance(body, MaterializationRecord) and (body.start, body.partition) == (
+            start_id,
+            output.partition,
+        ):
+            return
+    remember_unrecorded_write(coalition, start.body.asset, output.partition, intent.header.realm)
