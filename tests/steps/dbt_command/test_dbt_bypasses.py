@@ -100,3 +100,17 @@ def test_approval_covers_only_the_variables_that_the_model_reads(shop):
     create_approver(shop.node, "home")(build().expect(1).report["intent"])
     build(REGION="south").expect(1, approved="error")
     build(API_TOKEN="two", RUN="2").expect(0, approved="success")
+
+
+def test_approval_covers_models_in_a_linked_directory(shop):
+    shop.start(build_asset_rule("approved", DEFERRED, APPROVED))
+    models = (shop.folder / "models").rename(shop.harness.place / "models")
+    (shop.folder / "models").symlink_to(models)
+
+    def build(query):
+        shop.write(approved=query)
+        return shop.dbt("--json", "--wait", "0", "build", "--select", "approved")
+
+    create_approver(shop.node, "home")(build("select 1 as id").expect(1).report["intent"])
+    build("select 2 as id").expect(1, approved="error")
+    build("select 1 as id").expect(0, approved="success")
