@@ -29,6 +29,7 @@ from comity.dagster_bridge.introspection.export_detection import (
 from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
 from comity.dagster_bridge.introspection.return_types import parse_function
 from comity.node.client.export_detection import ProjectAsset, get_dbt_folder, get_dbt_schema
+from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.steps.dbt.discovery import (
     extract_sql_identifiers,
     has_no_query,
@@ -62,6 +63,8 @@ def discover_tables(
     shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
         code = _scan_code_for_columns(assets)
+        manifests = (get_dbt_manifest(spec.metadata) for spec in assets.specs)
+        exposures = find_dbt_exposures(next(filter(None, manifests), {}))
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
             model = get_dbt_node(node.metadata)
@@ -87,6 +90,7 @@ def discover_tables(
                 get_dbt_schema(model),
                 [write.call for write in find_dbt_writes(get_dbt_manifest(node.metadata), model)],
                 has_location=DBT_ID in node.metadata or DATA in node.metadata,
+                exposures=exposures.get(model.get("unique_id", ""), {}),
             )
     return [tables[path] for path in sorted(tables)]
 

@@ -38,6 +38,7 @@ from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.node_dir.private_files import read_file
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, list_dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
@@ -60,6 +61,7 @@ _TYPO_CHARS_MIN: Final = 4
 class DbtProject:
     tables: list[DbtTable]
     declarations: list[DbtDeclaration]
+    exposures: dict[str, dict[str, bool]]
 
 
 def read_dbt_project(path: Path) -> DbtProject:
@@ -76,7 +78,9 @@ def read_dbt_project(path: Path) -> DbtProject:
     data, _ = read_file(file, MANIFEST_BYTES_MAX)
     try:
         manifest = msgspec.json.decode(data)
-        return DbtProject(list_dbt_tables(manifest), read_dbt_declarations(manifest))
+        return DbtProject(
+            list_dbt_tables(manifest), read_dbt_declarations(manifest), find_dbt_exposures(manifest)
+        )
     except msgspec.DecodeError as exc:
         raise ConfigError(f"{file} is not a dbt manifest, because it is not valid JSON: {exc}") from exc
     except ConfigError as exc:

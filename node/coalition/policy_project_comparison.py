@@ -13,6 +13,7 @@ from functools import cached_property
 from comity.attestation.policy.exports import get_export_settings
 from comity.node.client.export_detection import ProjectAsset, detect_export
 from comity.node.client.problems import format_truncated_list
+from comity.node.coalition.exposed_models import check_exposed_model
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
 from comity.node.coalition.protections import DROPPED, get_column_classes
@@ -57,6 +58,7 @@ class ProjectComparison:
         self, source: PolicySource, tables: Sequence[ProjectAsset], external: Collection[str], member: str
     ) -> None:
         self._policy, self._document, self._member = source.policy, source.lines.document, member
+        self._source = source
         self._tables = {table.asset: table for table in tables}
         self.ids = {name: f"{member}/{escape_asset_name(name)}" for name in (*self._tables, *external)}
         self._entries = {name: self._policy.find_entry(self.ids[name]) for name in self._tables}
@@ -74,6 +76,12 @@ class ProjectComparison:
             )
             message = f"{name} has no policy entry of its own, but {reason}"
             yield build_file_warning(self._document.source, "asset_unclassified", message, hint)
+        for name, table in self._tables.items():
+            if name not in self._unclassified_assets:
+                columns = table.columns or table.mentioned
+                yield from check_exposed_model(
+                    self._source, name, self._entries[name], table.exposures, columns
+                )
         yield from self._find_undecided_columns()
 
     def list_unused_patterns(self) -> list[str]:

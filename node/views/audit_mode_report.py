@@ -43,6 +43,7 @@ from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.messages.reason_text import describe_cause_with_columns
 from comity.node.messages.remedies import fill_command_placeholders
+from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.rows import ObservationRow
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.column_classes import compute_matching_keys
@@ -322,7 +323,9 @@ def _needs_allowlist(core: CoalitionCore, asset: str) -> bool:
     returned = find_returned_columns(core, asset)
     if returned is None or not returned.columns:
         return False
-    return get_column_allowlist(core, asset, returned.sign) == ()
+    # An exposure causes only a warning.
+    sign = "" if returned.sign.startswith(EXPOSURE_REASON_PREFIX) else returned.sign
+    return get_column_allowlist(core, asset, sign) == ()
 
 
 def _find_first_asset_to_enforce(

@@ -32,6 +32,7 @@ from comity.node.derived_state.unclassified_assets import (
 )
 from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.node.derived_state.versions import find_original_version
+from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case
@@ -129,6 +130,8 @@ def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[Expor
     }
     for asset in sorted({*notes, *_list_own_assets(core)}):
         reported_at, note = notes.get(asset, (0, None))
+        if note is not None and _is_exposure_removed(core, note, reported_at):
+            reported_at, note = 0, None
         kind = _determine_export_kind(core, governance, asset, note.sign if note is not None else "")
         if kind is None:
             continue
@@ -136,6 +139,12 @@ def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[Expor
         columns = list(_iter_export_columns(core, governance, note, kind))
         sign = explain_export_indicator(core, asset, note.sign)
         yield ExportState(asset, kind, columns, reported_at, sign, note.own_writes, note.is_unseen)
+
+
+def _is_exposure_removed(core: CoalitionCore, note: ReturnedColumns, reported_at: int) -> bool:
+    """Check whether a dbt model has been built again without a new report about the exposure that read it."""
+    version = _get_latest_version(core, note.asset) if note.sign.startswith(EXPOSURE_REASON_PREFIX) else None
+    return version is not None and version.header.at > reported_at
 
 
 def _list_own_assets(core: CoalitionCore) -> set[str]:

@@ -16,6 +16,7 @@ from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
+from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
 from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
@@ -94,6 +95,7 @@ class PermitEnforcer:
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
+        self._exposures: dict[str, dict[str, bool]] = {}
         self._manifest: Any = None
         self._inputs = InputVersions(plan, None)
 
@@ -102,6 +104,7 @@ class PermitEnforcer:
     ) -> str:
         """Return a message if dbt parsed other files than those that the intent lists, or else an empty string."""
         self._graph = graph
+        self._exposures = find_dbt_exposures(graph)
         if change := self._sources.find_project_change(project, graph, macros):
             self._report_problem(*change)
         return change[1].message if change else ""
@@ -326,6 +329,9 @@ class PermitEnforcer:
                 returned=state.returned,
                 failure_tables=state.failure_tables,
                 earlier_inputs=self._inputs.list_earlier_versions(),
+                exposure=""
+                if permitted.export
+                else describe_outside_exposure(self._exposures.get(model.id, {})),
             )
         )
 

@@ -103,6 +103,7 @@ class ModelResult:
         build: The relation and its protections, for the node to remember.
         failure_tables: The tables in which the model's tests store the rows that fail.
         earlier_inputs: The step's inputs of which this dbt command reads another version than the latest.
+        exposure: If the model isn't an export but an external exposure reads it, a phrase that says so.
     """
 
     model: str
@@ -123,6 +124,7 @@ class ModelResult:
     build: RelationBuild | None = None
     failure_tables: list[str] = field(default_factory=list[str])
     earlier_inputs: list[InputSpec] = field(default_factory=list[InputSpec])
+    exposure: str = ""
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from comity.node.client import CodedReason, NodeClient, NodeError, PermittedOutput, StepRequest, StepResponse
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_detection import suggest_export
-from comity.node.client.export_schemas import ExportTerms, ReturnedColumns
+from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms, ReturnedColumns
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
@@ -286,6 +286,19 @@ class StepExports:
         )
         send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
+    def report_exposure(self, output: PermittedOutput, columns: list[str], reason: str) -> None:
+        """Report a model that an external dbt exposure reads, and warn unless a policy entry says that it is internal.
+
+        Unlike the signs in a step's request, this one never blocks the model.
+        """
+        returned = ReturnedColumns(output.asset, columns, sign=reason)
+        if send_column_report(self._client, self._request, returned).columns:
+            self._client.warn(
+                f"{get_asset_path(output)} looks like an export ({reason}), but has no policy entry of its own, so no"
+                ' allowlist protects it. Add an entry for it with data_class = "outgoing" or "internal", or run'
+                f" `{REVIEW_COMMAND}`."
+            )
+
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
         """Report the column names of an output that no other asset reads, for use by `comity policy review`.
 
@@ -431,31 +444,36 @@ def send_audit_column_report(client: NodeClient, request: StepRequest, returned:
     Outside audit mode, the warnings arrive with the materialization record instead.
     """
     step_client = client if isinstance(client, RetryingClient) else RetryingClient(client, 0.0)
-    for text in send_column_report(client, request, returned):
+    for text in send_column_report(client, request, returned).warnings:
         step_client.warn(text)
 
 
-def send_column_report(client: NodeClient, request: StepRequest, returned: ReturnedColumns) -> list[str]:
-    """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
+def send_column_report(
+    client: NodeClient, request: StepRequest, returned: ReturnedColumns
+) -> ReturnedColumns:
+    """Report an export's columns and their sources to the node, and return its response.
+
+    The response has no columns if the request failed, or if the node doesn't consider the asset a possible export.
+    """
     name = AssetName.from_id(returned.asset).path
     outputs = (
         output for output in request.outputs if escape_asset_name(output.asset) in (name, returned.asset)
     )
     output = next(outputs, None)
     if output is None:
-        return []
+        return ReturnedColumns(returned.asset, [])
     inputs = sorted({entry.asset for entry in request.inputs})
     note = replace(
         returned,
         columns=[column for column in returned.columns if not looks_like_email(column)],
         shapes=[shape for shape in returned.shapes if not looks_like_email(shape.name)],
-        sign=output.sign,
+        sign=output.sign or returned.sign,
         inputs=inputs if output.reads is None else output.reads,
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )
     with contextlib.suppress(NodeError):
-        return _select_report_client(client).report_returned_columns(note).warnings
-    return []
+        return _select_report_client(client).report_returned_columns(note)
+    return ReturnedColumns(returned.asset, [])
 
 
 def _find_policy_entry(policy: dict[str, Any], asset: str) -> dict[str, Any]:

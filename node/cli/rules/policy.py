@@ -424,6 +424,7 @@ def _compare_with_dbt(
         compared, the gaps in the policy's classification, and the tables' known columns.
     """
     from comity.node.coalition.column_typos import list_dbt_columns
+    from comity.node.coalition.exposed_models import find_exposed_models
     from comity.node.coalition.policy_dbt_comparison import (
         compare_with_dbt,
         read_dbt_project,
@@ -442,6 +443,9 @@ def _compare_with_dbt(
         (warning["code"], warning["line"]) for warning in warnings if warning["code"] == "pattern_behind"
     }
     differences = [warning for warning in differences if (warning["code"], warning["line"]) not in reported]
+    # The comparison with Dagster has already covered the exposures, under the models' actual asset keys.
+    if not defined:
+        differences += find_exposed_models(source, tables, project.exposures, member)
     dbt_summary = {"tables": len(tables), "member": member or "", "other_patterns": unmatched_patterns}
     revised = revise_distinct_advice(warnings, policy, tables, member)
     gaps = list(find_dbt_classification_gaps(policy, tables, member))

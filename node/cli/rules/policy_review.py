@@ -52,6 +52,7 @@ from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, is_defa
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import write_file
 from comity.node.signing.context import SigningContext
+from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
@@ -122,11 +123,9 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     updated = regenerate_policy_files(path, current) if has_partners and not policy_path else {}
     source, exports = read_policy(path, updated or None), signing.create_reader_client().list_exports()
     policy = PolicyEditor(source.lines.document)
-    exports = _drop_assets_with_entries(exports, policy)
-    reviews, other_coalitions = (
-        [_build_export_review(export, policy) for export in exports.exports],
-        _fetch_other_coalition_exports(signing, current),
-    )
+    exports = _drop_assets_with_entries(_add_exposed_models(exports), policy)
+    reviews = _build_export_reviews(exports, policy)
+    other_coalitions = _fetch_other_coalition_exports(signing, current)
     for coalition, export in other_coalitions:
         # Decisions made with one group of partners aren't suggested for a different group.
         if 1 in (len(coalition.current_members), len(current.current_members)):
@@ -155,9 +154,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     if not source.policy.closed and (yes or typer.confirm(close_prompt, default=True)):
         policy.close_data_class(OUTGOING)
     if not at.as_json:
-        _print_review_summary(
-            out, [_build_export_review(export, policy) for export in exports.exports], exports
-        )
+        _print_review_summary(out, _build_export_reviews(exports, policy), exports)
     if not path.exists():
         write_missing_policy_files(path.parent, {file.name: text for file, text in updated.items()})
     _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
@@ -187,6 +184,18 @@ def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool) -> None
     )
 
 
+def _is_only_exposed(export: ExportState) -> bool:
+    return export.kind == "unplaced" and export.sign.startswith(EXPOSURE_REASON_PREFIX)
+
+
+def _add_exposed_models(exports: ExportsResponse) -> ExportsResponse:
+    """Treat the models that exposures read as unclassified. Nothing blocks them yet, so `--yes` must not either."""
+    unclassified = dict(exports.unclassified)
+    for export in filter(_is_only_exposed, exports.exports):
+        unclassified[export.asset] = [column.name for column in export.columns if column.is_personal]
+    return replace(exports, unclassified=unclassified)
+
+
 def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
     """Return a copy of the node's report on exports, without the assets that the user has classified locally.
 
@@ -201,8 +210,12 @@ def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) ->
     return replace(exports, unclassified=remaining)
 
 
-def _describe_unclassified(asset: str, columns: list[str]) -> str:
-    name = AssetName.from_id(asset).unescaped_path
+def _describe_unclassified(exports: ExportsResponse, asset: str) -> str:
+    name, columns = AssetName.from_id(asset).unescaped_path, exports.unclassified[asset]
+    for export in exports.exports:
+        if export.asset == asset:
+            personal = f", and it has personal columns ({format_truncated_list(columns)})" if columns else ""
+            return f"{name} is unclassified: {export.sign}{personal}."
     return (
         f"{name} is unclassified: its step handles personal columns ({format_truncated_list(columns)}), and it has no"
         " downstream readers."
@@ -210,8 +223,8 @@ def _describe_unclassified(asset: str, columns: list[str]) -> str:
 
 
 def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEditor) -> None:
-    for asset, columns in exports.unclassified.items():
-        out.print("", _describe_unclassified(asset, columns))
+    for asset in exports.unclassified:
+        out.print("", _describe_unclassified(exports, asset))
         answer = ""
         while answer not in (OUTGOING, "internal", "skip"):
             question = f"Type {OUTGOING} if the asset is an export, internal if it is not, or skip"
@@ -331,6 +344,12 @@ def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str
             f"The policy for {name} has undecided columns in {format_truncated_list(assets)}. To review them, run:",
             f"  {review}",
         )
+
+
+def _build_export_reviews(exports: ExportsResponse, policy: PolicyEditor) -> list[_ExportReview]:
+    return [
+        _build_export_review(export, policy) for export in exports.exports if not _is_only_exposed(export)
+    ]
 
 
 def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportReview:
@@ -470,8 +489,8 @@ def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: E
             f"{review.name} will fail, because the policy withholds all of its columns."
             f" {ALL_WITHHELD_FIX.removesuffix('.')}."
         )
-    for asset, columns in exports.unclassified.items():
-        out.print(_describe_unclassified(asset, columns))
+    for asset in exports.unclassified:
+        out.print(_describe_unclassified(exports, asset))
     if exports.unclassified:
         out.print(
             f'Add an exact entry for each unclassified asset, with data_class = "{OUTGOING}" or "internal".'

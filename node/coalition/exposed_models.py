@@ -1,0 +1,61 @@
+"""Reports the dbt models that an external exposure reads, although the policy doesn't say whether they are exports."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+from comity.node.coalition.governance_files import PolicySource
+from comity.node.coalition.personal_column_names import detect_personal_columns
+from comity.node.coalition.policy_entry_index import PolicyEntryIndex
+from comity.node.coalition.warnings import FileWarning, build_file_warning
+from comity.node.derived_state.export_entries import EXCEPTION, is_export_entry
+from comity.node.derived_state.exports import is_explicit_export_decision
+from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure
+from comity.node.sql_tracing.dbt_manifest import DbtTable
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.protocol.serialization.toml_values import quote_toml_string
+
+
+def find_exposed_models(
+    source: PolicySource,
+    tables: Iterable[DbtTable],
+    exposures: Mapping[str, Mapping[str, bool]],
+    member: str | None,
+) -> Iterator[FileWarning]:
+    """Check each table of a dbt manifest, given the exposures that read it by unique ID."""
+    entries = PolicyEntryIndex(source.policy.list_entries(), member)
+    for table in tables:
+        if table.id in exposures and not table.id.startswith("source."):
+            index = entries.find_matching_entry(entries.to_asset_id(table.asset))
+            entry = None if index is None else entries.rules[index]
+            names = [*table.columns, *re.findall(r"\w+", table.sql)]
+            name = unescape_asset_names(table.asset)
+            for warning in check_exposed_model(source, name, entry, exposures[table.id], names):
+                yield warning | {"model": table.id, "model_column": ""}
+
+
+def check_exposed_model(
+    source: PolicySource,
+    name: str,
+    entry: AssetRule | None,
+    exposures: Mapping[str, bool],
+    columns: Iterable[str],
+) -> Iterator[FileWarning]:
+    """Yield a warning if a model has an external exposure, and no entry decides whether the model is an export."""
+    reason = describe_outside_exposure(exposures)
+    if not reason or (entry is not None and is_export_entry(entry)):
+        return
+    if entry is None or not is_explicit_export_decision(entry):
+        message = f"{name} has no policy entry of its own, but it looks like an export ({reason})"
+        hint = f'add an entry with pattern = {quote_toml_string(f"*/{name}")} and data_class = "outgoing" or "internal"'
+    elif (
+        not source.policy.closed and entry.data_class == "internal" and detect_personal_columns(name, columns)
+    ):
+        # In an open policy, `comity init` writes such an entry for every asset with personal columns, unreviewed.
+        message = f"{name} is internal, but it may have personal columns and looks like an export ({reason})"
+        hint = f'set data_class = "outgoing" in its entry, or "{EXCEPTION}" if it is not an export'
+    else:
+        return
+    yield build_file_warning(source.lines.document.source, "asset_unclassified", message, hint)
