@@ -63,8 +63,8 @@ def discover_tables(
     shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
         code = _scan_code_for_columns(assets)
-        manifests = (get_dbt_manifest(spec.metadata) for spec in assets.specs)
-        exposures = find_dbt_exposures(next(filter(None, manifests), {}))
+        manifests = [manifest for spec in assets.specs if (manifest := get_dbt_manifest(spec.metadata))]
+        exposures = find_dbt_exposures(manifests[0]) if manifests else {}
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
             model = get_dbt_node(node.metadata)

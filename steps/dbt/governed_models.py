@@ -144,8 +144,8 @@ class PermitEnforcer:
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             raise model.build_dbt_error(
-                f"{model.id} is not an output of this step, so it has no permit. Let Dagster select the"
-                " models with dbt.cli([...], context=context). If the project has changed, run `dbt parse`."
+                f"{model.id} is not an output of this step, so it has no permit. If the project has changed, run"
+                " `dbt parse`. Under Dagster, also select the models with dbt.cli([...], context=context)."
             )
         # Other adapters have their own materializations, which may keep existing rows.
         is_known = model.is_local or model.materialized in STANDARD_MATERIALIZATIONS
@@ -246,7 +246,9 @@ class PermitEnforcer:
             require_allowlist(permitted, state.returned.columns)
 
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
-        permitted = withhold_derived_columns(model, permitted, self._known_columns)
+        permitted = withhold_derived_columns(
+            model, permitted, self._known_columns, is_under_dagster=self._plan.is_under_dagster
+        )
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
         return permitted
 

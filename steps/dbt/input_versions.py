@@ -57,7 +57,7 @@ class InputVersions:
                     raise build_unwritable_error(
                         "relation_mismatch",
                         f"{problem} This model reads the second table, which has no equivalent record.",
-                        f"Materialize {recorded.asset} with this target, or select it in the same run.",
+                        f"Build {recorded.asset} with this target, or select it in the same run.",
                     )
                 if generation not in (0, recorded.generation):
                     warnings[parent] = (

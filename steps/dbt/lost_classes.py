@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -42,7 +43,7 @@ LOST_ROWS_CAUSE: Final = CodedReason(
 
 
 def withhold_derived_columns(
-    model: DbtModel, permitted: PermittedOutput, known: KnownColumns
+    model: DbtModel, permitted: PermittedOutput, known: KnownColumns, *, is_under_dagster: bool
 ) -> PermittedOutput:
     """Return a dbt model's permit, extended to withhold columns that are derived from withheld data.
 
@@ -58,6 +59,7 @@ def withhold_derived_columns(
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
+    format_remedy = partial(_format_class_remedy, is_under_dagster=is_under_dagster)
     if model.materialized == "metric_view":
         # The definition is YAML, so any column may be derived from any input column.
         definition: Any = import_module("yaml").safe_load(model.sql)
@@ -67,13 +69,13 @@ def withhold_derived_columns(
             for entry in definition.get(part) or ()
         )
         sources = SqlSources([(name, frozenset({ALL_COLUMNS})) for name in names], complete=False)
-        return propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
+        return propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
     is_unrestricted = permitted.all_columns and not (permitted.columns or permitted.withheld_keys)
     if model.is_metered and is_unrestricted and not (model.has_header or model.has_pre_hooks):
         # If no column loses a class, there is no need to ask the warehouse how it spells the result's columns.
         sources = known.trace_query(model.engine, model.sql)
         with suppress(UnwritableError):
-            refined = propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
+            refined = propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
             if sources.complete and not refined.withheld_keys:
                 return permitted
     if not model.has_header:
@@ -86,7 +88,7 @@ def withhold_derived_columns(
             ),
             permitted,
             model.engine,
-            _format_class_remedy,
+            format_remedy,
         )
     # The query may depend on its `sql_header`, which dbt runs only together with the query, so the database can't be
     # consulted.
@@ -97,16 +99,18 @@ def withhold_derived_columns(
             " the model's sql_header into a pre_hook."
         )
         raise build_unwritable_error("columns_undeclared", text)
-    return propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
+    return propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
 
 
-def _format_class_remedy(data_class: str) -> str:
+def _format_class_remedy(data_class: str, *, is_under_dagster: bool) -> str:
     meta = f"{{comity: {{data_class: {data_class}}}}}"
-    return (
-        f"List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`: {meta}."
-        " Under Dagster, if the model uses macros, such as `dbt_utils.star`, you can instead run `dbt compile` so that"
-        " Dagster's manifest has the expanded SQL, and then reload the definitions."
-    )
+    remedy = f"List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`: {meta}."
+    if is_under_dagster:
+        remedy += (
+            " If the model uses macros, such as `dbt_utils.star`, you can instead run `dbt compile` so that Dagster's"
+            " manifest has the expanded SQL, and then reload the definitions."
+        )
+    return remedy
 
 
 def require_classified_older_rows(

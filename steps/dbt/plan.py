@@ -64,6 +64,7 @@ class DbtPlan:
         defined_assets: The names of all dbt assets in the project.
         is_preview: Whether the step runs in a preview, which may read production's relations.
         guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
+        is_under_dagster: Whether Dagster started the command, so that advice about Dagster applies.
     """
 
     models: dict[str, PermittedOutput]
@@ -80,6 +81,7 @@ class DbtPlan:
     defined_assets: list[str] = field(default_factory=list[str])
     is_preview: bool = False
     guard: DbtGuard | None = None
+    is_under_dagster: bool = False
 
 
 @dataclass(frozen=True, slots=True)

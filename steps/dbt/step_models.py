@@ -153,7 +153,7 @@ class DbtModels:
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
         # The bridge also calls this method with no dbt arguments, to find out whether dbt is governed. That command
         # never runs.
-        write_plan(path, replace(self.plan, values=values if command[1:] else None))
+        write_plan(path, replace(self.plan, values=values if command[1:] else None, is_under_dagster=True))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
     def get_build_result(self, name: str) -> ModelResult | None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from difflib import get_close_matches
 
 from comity.node.client.export_schemas import ExportTerms
 from comity.protocol.decision_inputs.value_obligations import (
@@ -15,13 +16,35 @@ from comity.protocol.decision_inputs.value_obligations import (
 from comity.protocol.serialization.name_escaping import escape_column_for_rule, quote_asset_for_shell
 from comity.steps.enforcement.column_names import fold_case
 from comity.steps.enforcement.export_checks import find_undecided_columns, format_column_names
+from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, has_person_count_obligation
 from comity.steps.lifecycle.versions import NewVersion
 
 
+def _get_withheld_columns(version: NewVersion) -> Sequence[str]:
+    return version.restricted.columns_withheld if version.restricted is not None else ()
+
+
+def _list_missing_masked_columns(version: NewVersion) -> list[str]:
+    """Return the columns that a permit masks by name, but that the step's result is known not to have."""
+    if version.measured is None or not version.measured.columns:
+        return []
+    names = list(map(fold_case, (*version.measured.columns, *_get_withheld_columns(version))))
+    # A loader such as dlt stores nested fields under names with several parts.
+    known = set(names).union(*(name.split(NESTED_SEPARATOR) for name in names))
+    missing: list[str] = []
+    for obligation in version.permitted.obligations:
+        if obligation.code in REPLACEMENTS:
+            missing += (
+                name
+                for name in resolve_obligation_columns(obligation.parameters)
+                if fold_case(name) not in known
+            )
+    return missing
+
+
 def _describe_masking(version: NewVersion) -> Iterator[str]:
-    withheld = version.restricted.columns_withheld if version.restricted is not None else ()
-    dropped = set(map(fold_case, withheld))
+    dropped = set(map(fold_case, (*_get_withheld_columns(version), *_list_missing_masked_columns(version))))
     for obligation in version.permitted.obligations:
         if obligation.code not in REPLACEMENTS:
             continue
@@ -35,6 +58,28 @@ def _describe_masking(version: NewVersion) -> Iterator[str]:
                 for parameters in expand_class_to_columns(obligation.parameters, kept)
             )
             yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
+
+
+def _describe_missing_masked_columns(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+    """Report masks that had no effect. One rule may cover many tables, so only a likely typo is a warning."""
+    missing, existing = set[str](), set[str]()
+    for version in versions:
+        missing.update(_list_missing_masked_columns(version))
+        existing.update(version.measured.columns if version.measured else (), _get_withheld_columns(version))
+    if not missing:
+        return
+    message = (
+        f"The permit for {name} masks columns that the result doesn't have, so nothing was replaced in them:"
+        f" {format_column_names(sorted(missing))}."
+    )
+    similar = {match for column in missing for match in get_close_matches(column, existing, n=1)}
+    if similar:
+        yield (
+            logging.WARNING,
+            f"{message} If you meant {format_column_names(sorted(similar))}, correct the policy.",
+        )
+    else:
+        yield logging.INFO, message
 
 
 def _can_group_be_one_person(version: NewVersion) -> bool:
@@ -91,6 +136,7 @@ def iter_withheld_log_messages(name: str, versions: Collection[NewVersion]) -> I
             logging.INFO,
             f"The permit for {name} required Comity to {change}. To see the rule, run `comity why {cli_name}`.",
         )
+    yield from _describe_missing_masked_columns(name, versions)
     if subject:
         message = (
             f"{name} has a subject column, but min_group_rows counts rows, so a group could consist of a"
@@ -108,8 +154,8 @@ def iter_withheld_log_messages(name: str, versions: Collection[NewVersion]) -> I
         message = (
             f"{name} was written without the following columns: {', '.join(sorted(undeclared))}. The permit"
             " does not cover them, because neither the asset's definition nor the policy lists them. To"
-            " keep them, declare them in the asset's definition, or add them to `columns` in its policy"
-            " entry."
+            " keep them, declare them in the asset's definition (for a dbt model, its YAML), or add them to"
+            " `columns` in its policy entry."
         )
         yield logging.WARNING, message
     if withheld:

@@ -397,6 +397,16 @@ def test_log_does_not_report_dropped_column_as_masked(north, caplog):
     assert "required Comity to replace ward with x" in caplog.text
 
 
+def test_log_does_not_report_misspelled_column_as_masked(north, caplog):
+    write('keep = ["gone"]\nmask = { emial = "hidden", WARD = "hidden" }')
+    north.run_for_output("policy", "publish", "--yes")
+    with caplog.at_level("INFO", "comity"):
+        exported()
+    assert "replace WARD with hidden" in caplog.text
+    (message,) = [message for message in caplog.messages if "emial" in message]
+    assert "Email" in message
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("line", "words"),

@@ -224,7 +224,7 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
             " Exports withhold that class."
         )
     if value["closed"] and len(proposals) > _LISTED_ASSETS_MAX:
-        _print_proposal_summary(out, proposals, value["policy"])
+        _print_proposal_summary(out, proposals, value["policy"], value["locations"])
         return
     if proposals:
         rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
@@ -250,7 +250,9 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
     out.print(f"To get started, you only need to edit {value['policy']}.")
 
 
-def _print_proposal_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
+def _print_proposal_summary(
+    out: Console, proposals: list[dict[str, Any]], policy: str, locations: list[str]
+) -> None:
     reasons = Counter[str](row["leaves"] for row in proposals if row["leaves"])
     exports = sum(bool(row["next_run"]) for row in proposals)
     out.print(
@@ -262,10 +264,13 @@ def _print_proposal_summary(out: Console, proposals: list[dict[str, Any]], polic
     if len(reasons) > _LISTED_ASSETS_MAX:
         out.print(f"  ... and {format_count(len(reasons) - _LISTED_ASSETS_MAX, 'other reason')}")
     personal = sum(bool(row["personal"]) for row in proposals)
+    comment = (
+        "    # This option also reads a plain dbt project." if any(map(is_dbt_location, locations)) else ""
+    )
     out.print(
         f"Found possible PII in {format_count(personal, 'asset')}. To find exports that were missed, run this in"
         " your project:",
-        f"  comity policy lint {quote_for_shell(policy)} --dagster .",
+        f"  comity policy lint {quote_for_shell(policy)} --dagster .{comment}",
         "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
         f" then run: {REVIEW_COMMAND}",
     )

@@ -70,7 +70,8 @@ def inspect(
         "purpose": purpose,
     }
     options = "".join(f" --{name} {quote_for_shell(str(value))}" for name, value in given.items() if value)
-    print_output(report, at.as_json, lambda out: _print_inspection_report(out, report, options))
+    rebuild = "rebuild it with `comity dbt build`" if project.get("dbt") else "materialize it again"
+    print_output(report, at.as_json, lambda out: _print_inspection_report(out, report, options, rebuild))
     if any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"]):
         raise typer.Exit(NEGATIVE)
 
@@ -80,7 +81,7 @@ def _format_details(entry: InspectedAsset) -> str:
     return escape_inline(f"{entry['reason']} {unchecked}".strip())
 
 
-def _print_inspection_report(out: Console, report: InspectionReport, options: str) -> None:
+def _print_inspection_report(out: Console, report: InspectionReport, options: str, rebuild: str) -> None:
     rows = [
         (
             escape_inline(entry["asset"]),
@@ -95,13 +96,12 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
     statuses = {entry["status"] for entry in report["assets"]}
     if "violates" in statuses:
         out.print(
-            "Fix each violation, which usually means materializing the asset again, and check who has read the data."
+            f"If an asset's own data violates the policy, {rebuild}. Check who has read the data since."
         )
     if "unreadable" in statuses:
-        out.print("If an asset's data is missing or damaged, restore it or materialize the asset again.")
+        out.print(f"If an asset's data is missing or damaged, restore it, or {rebuild}.")
     if changed := [entry["asset"] for entry in report["assets"] if entry["status"] == "changed"]:
         out.print(
-            "Materialize each changed asset again or, if the change was intended, end"
-            " any audit mode and record it with:"
+            f"If an asset has changed, {rebuild}. If the change was intended, end any audit mode and record it with:"
         )
         out.print(f"  comity adopt {quote_for_shell(','.join(changed))}{options}")

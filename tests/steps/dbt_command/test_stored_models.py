@@ -33,6 +33,7 @@ def test_inspection_finds_view_in_place_of_table_and_suggests_the_same_target(sh
     shop.query(f"drop table {table}; create view {table} as from main.customers limit 1", "dev")
 
     output = shop.node.run_for_output("inspect", "partner_*", *options, status=1)
+    assert "comity dbt build" in output
     assert shlex.split(output.partition("comity adopt")[2])[:5] == ["exports/partner_feed", *options]
     report = shop.node.comity("inspect", "partner_*", *options, status=1)
     assert list_assets(report, "left_out") == ["raw/events"]
