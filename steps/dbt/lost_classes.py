@@ -104,7 +104,10 @@ def withhold_derived_columns(
 
 def _format_class_remedy(data_class: str, *, is_under_dagster: bool) -> str:
     meta = f"{{comity: {{data_class: {data_class}}}}}"
-    remedy = f"List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`: {meta}."
+    remedy = (
+        "List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`:"
+        f" {meta}."
+    )
     if is_under_dagster:
         remedy += (
             " If the model uses macros, such as `dbt_utils.star`, you can instead run `dbt compile` so that Dagster's"
