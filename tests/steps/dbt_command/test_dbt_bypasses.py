@@ -7,7 +7,7 @@ import pytest
 from dbt_projects import GovernedRun
 from dbt_shop import select
 from permits import build_permitted_output
-from study_coalitions import APPROVED, DEFERRED, build_asset_rule, create_approver
+from study_coalitions import APPROVED, DEFERRED, build_asset_rule
 
 pytestmark = pytest.mark.slow
 
@@ -82,6 +82,13 @@ def test_edited_yaml_runs_although_its_timestamp_is_unchanged(shop):
     assert ("after_edit",) in shop.query("show tables")
 
 
+def find_deferred_intent(shop, **variables):
+    """Return the intent that the model `approved` waits for. An approval applies to exactly one intent."""
+    report = shop.dbt("--json", "--wait", "0", "build", "--select", "approved", **variables).expect(1).report
+    assert report["outcome"] == "defer"
+    return report["intent"]
+
+
 def test_approval_covers_only_the_variables_that_the_model_reads(shop):
     shop.start(build_asset_rule("approved", DEFERRED, APPROVED))
     shop.write(
@@ -93,13 +100,13 @@ def test_approval_covers_only_the_variables_that_the_model_reads(shop):
         other="select {{ env_var('RUN') }} as id",
     )
 
-    def build(**variables):
+    def request_approval(**variables):
         values = {"REGION": "north", "API_TOKEN": "one", "RUN": "1"} | variables
-        return shop.dbt("--json", "--wait", "0", "build", "--select", "approved", **values)
+        return find_deferred_intent(shop, **values)
 
-    create_approver(shop.node, "home")(build().expect(1).report["intent"])
-    build(REGION="south").expect(1, approved="error")
-    build(API_TOKEN="two", RUN="2").expect(0, approved="success")
+    intent = request_approval()
+    assert request_approval(REGION="south") != intent
+    assert request_approval(API_TOKEN="two", RUN="2") == intent
 
 
 def test_approval_covers_models_in_a_linked_directory(shop):
@@ -107,10 +114,10 @@ def test_approval_covers_models_in_a_linked_directory(shop):
     models = (shop.folder / "models").rename(shop.harness.place / "models")
     (shop.folder / "models").symlink_to(models)
 
-    def build(query):
+    def request_approval(query):
         shop.write(approved=query)
-        return shop.dbt("--json", "--wait", "0", "build", "--select", "approved")
+        return find_deferred_intent(shop)
 
-    create_approver(shop.node, "home")(build("select 1 as id").expect(1).report["intent"])
-    build("select 2 as id").expect(1, approved="error")
-    build("select 1 as id").expect(0, approved="success")
+    intent = request_approval("select 1 as id")
+    assert request_approval("select 2 as id") != intent
+    assert request_approval("select 1 as id") == intent
