@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -36,6 +37,19 @@ from comity.steps.node_access.node_location import create_node_client
 from comity.steps.node_access.retrying_client import RetryingClient
 
 
+def _interrupt_on_sigterm(stack: ExitStack) -> None:
+    """Treat the first SIGTERM like Ctrl+C, so that dbt cancels its queries before the lease is released."""
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        raise KeyboardInterrupt
+
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, interrupt)
+        stack.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+
+
 class GovernedRun:
     """The state of one dbt command. dbt calls `find_stop` and `record_result` from several threads.
 
@@ -65,6 +79,7 @@ class GovernedRun:
 
     def begin(self, code: CodeMeasurement, stack: ExitStack) -> None:
         """Get the decision, and start the permitted models. Closing `stack` reports those that weren't recorded."""
+        _interrupt_on_sigterm(stack)
         try:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:

@@ -1,6 +1,8 @@
 """Tests that overlapping dbt jobs wait for each other, with `comity dbt` and under Dagster."""
 
+import os
 import secrets
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import dagster as dg
@@ -12,7 +14,7 @@ from comity.node.api import lease_routes
 from comity.node.client.lease_schemas import LeaseEndRequest, LeaseRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.stored_data_schemas import PartitionName
-from dbt_processes import DBT, run_dbt
+from dbt_processes import DBT, DbtProcess, run_dbt
 from dbt_shop import select
 
 pytestmark = [
@@ -66,6 +68,19 @@ def test_simultaneous_commands_take_turns_on_one_duckdb_file(shop):
         list(pool.map(build, ["hourly", "nightly"]))
     assert shop.node.get_latest_version("repeat_buyers")["generation"] == 2
     assert set(shop.inspect().values()) == {"matches"}
+
+
+def test_sigterm_releases_the_lease(shop):
+    shop.start()
+    shop.write(slow="select count(*) as n from range(3000000000) where hash(range) = 0")
+    variables = os.environ | {"COMITY_HOME": str(shop.node.home)}
+    process = DbtProcess(["comity", "dbt", "run", "-s", "slow"], env=variables, cwd=shop.folder)
+    assert any(b"START" in line for line in process.stdout)
+    assert not is_free(shop, "slow")
+
+    process.send_signal(signal.SIGTERM)
+    assert process.read_result().returncode != 0
+    assert is_free(shop, "slow")
 
 
 def test_dagster_step_holds_its_lease_for_each_attempt(shop, monkeypatch):
