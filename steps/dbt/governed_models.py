@@ -337,6 +337,20 @@ class PermitEnforcer:
             )
         )
 
+    def on_build_bypassed(self, model: DbtModel) -> str:
+        """Remove disallowed data from a table that a plugin kept or cloned, and return a message about what remains."""
+        permitted = self._plan.models.get(model.id)
+        if permitted is None or not _has_restrictions(permitted) or model.get_relation() is None:
+            return ""
+        with_values = replace(permitted, values=self._plan.values)
+        with model.read_committed_state():
+            relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
+            if not relation.find_violation(with_values):
+                return ""
+        if model.is_incremental_or_snapshot and not model.is_local:
+            return "The table was kept for its history, so its disallowed data is still readable."
+        return quarantine_relation(model, with_values, ())
+
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         self._results.append_reached_model(unique_id, is_skipped=is_skipped)
 

@@ -131,6 +131,10 @@ class ModelEnforcer(Protocol):
         """
         ...
 
+    def on_build_bypassed(self, model: DbtModel) -> str:
+        """Remove disallowed data from a table that a plugin kept or cloned, and return a message about what remains."""
+        ...
+
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         """Record that dbt has reached a model, and is about to either skip or build it."""
         ...
@@ -307,7 +311,8 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
 
 def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     """Patch dbt so that `enforcer` sees every node selection, model build, and failed test query in this process."""
-    run, bypass_check = import_module("dbt.task.run"), BypassCheck()
+    run = import_module("dbt.task.run")
+    bypass_check = BypassCheck(functools.partial(_check_bypassed_table, enforcer))
     bypass_check.install()
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
@@ -369,6 +374,17 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
         patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
+
+
+def _check_bypassed_table(enforcer: ModelEnforcer, runner: Any) -> str:
+    # Other batches may still be writing the table.
+    if isinstance(runner, import_module("dbt.task.run").MicrobatchBatchRunner):
+        return ""
+    try:
+        with runner.adapter.connection_named(runner.node.unique_id, runner.node):
+            return enforcer.on_build_bypassed(DbtModel(runner.adapter, runner.node, {}))
+    except Exception as exc:  # noqa: BLE001  # each driver has its own exceptions, which may quote values
+        return f"Checking the table raised {type(exc).__name__}."
 
 
 def _report_model_reached(

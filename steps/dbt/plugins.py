@@ -14,8 +14,8 @@ from comity.steps.dbt.patching import patch_method
 _FAILED_STATUSES: Final = ("error", "fail", "skipped", "runtime error")
 _BYPASS_MESSAGE: Final = (
     "Comity: dbt reported this model as done without building it through Comity, so its permit was not applied"
-    " and it has no new record. A dbt plugin probably kept or cloned its table, which may now contain data that"
-    " your policy withholds. Disable the plugin, and rebuild the model."
+    " and it has no new record. A dbt plugin probably kept or cloned its table."
+    " Disable the plugin, and rebuild the model."
 )
 
 
@@ -33,7 +33,8 @@ def disable_state_plugin() -> None:
 class BypassCheck:
     """Tracks the models and batches that have reached Comity's hook, and fails any other that dbt reports as done."""
 
-    def __init__(self) -> None:
+    def __init__(self, check_table: Callable[[Any], str]) -> None:
+        self._check_table = check_table
         self._reached: set[tuple[str, int | None]] = set()
 
     def install(self) -> None:
@@ -65,6 +66,7 @@ class BypassCheck:
         result = original()
         if not self.is_bypassed(runner, result):
             return result
-        result = runner.error_result(runner.node, _BYPASS_MESSAGE, started_at, [])
+        message = f"{_BYPASS_MESSAGE} {self._check_table(runner)}".rstrip()
+        result = runner.error_result(runner.node, message, started_at, [])
         runner.node.update_event_status(node_status=result.status)
         return result

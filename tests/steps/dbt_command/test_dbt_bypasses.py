@@ -60,6 +60,15 @@ def test_model_that_a_plugin_skips_fails_without_a_record(shop, replaced):
     assert not done.report["models"]["repeat_buyers"]["record"]
 
 
+def test_unmasked_table_that_a_plugin_leaves_is_emptied(shop):
+    shop.start()
+    shop.dbt("seed").expect(0)
+    shop.query("create table repeat_buyers as from customers")
+    add_plugin(shop)
+    shop.dbt("run", REPLACED="ModelRunner.execute").expect(1, repeat_buyers="error")
+    assert shop.query("from repeat_buyers") == []
+
+
 def test_model_that_a_plugin_skips_fails_in_the_process_that_dagster_starts(shop, monkeypatch):
     add_plugin(shop)
     monkeypatch.setenv("REPLACED", "ModelRunner.execute")
