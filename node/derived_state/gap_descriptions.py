@@ -59,7 +59,7 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
             f"{rebuild} Include any upstream assets that were in audit mode. In Dagster, you can do so"
-            f" by selecting {'*' + name!r}."
+            f" by selecting {'*' + name!r}. In dbt, put + before the model's name."
         )
         if core.read_audit_mode().covers(asset):
             advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
@@ -67,7 +67,7 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
             f"Materialize {label} again, and then any views of it. Its upstream assets may be affected too. To"
-            f" include them in Dagster, select {'*' + name!r}."
+            f" include them in Dagster, select {'*' + name!r}. In dbt, put + before the model's name."
         )
         if is_adopted(core, version.body):
             advice += f" If it is an external asset, run `comity adopt {quote_for_shell(name)}` instead."

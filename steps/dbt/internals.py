@@ -72,7 +72,7 @@ REQUIRED_DBT_APIS: Final = {
         "SQLAdapter.get_relation(self, database, schema, identifier)",
         "SQLAdapter.drop_relation(self, relation)",
         "SQLAdapter.execute(self, sql, fetch)",
-        "SQLAdapter.cache_added(self, relation)",
+        "SQLAdapter.list_relations(self, database, schema)",
         "SQLAdapter.connection_named(self, name, query_header_context)",
         "SQLConnectionManager.add_select_query(self, sql)",
         "SQLConnectionManager.begin(self)",

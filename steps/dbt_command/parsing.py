@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from graphlib import CycleError, TopologicalSorter
@@ -13,10 +12,10 @@ from comity.node.client.export_detection import (
     ProjectAsset,
     get_dbt_folder,
     get_dbt_schema,
-    is_outside_exposure,
 )
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.node.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
+from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.dbt.discovery import (
@@ -68,10 +67,7 @@ def describe_project(root: Path, *, traces: bool) -> dict[str, Any]:
 
 
 def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]:
-    exposures = defaultdict[str, dict[str, bool]](dict)
-    for exposure in project.manifest["exposures"].values():
-        for name in project.list_names(exposure["depends_on"]["nodes"]):
-            exposures[name][exposure["name"]] = is_outside_exposure(exposure)
+    exposures = find_dbt_exposures(project.manifest)
     by_model: dict[str, Sequence[str]] = {}
     for name in _sort_models(project):
         node, documented = project.get_node(name), list(project.tables[project.ids[name]].columns)
@@ -95,7 +91,7 @@ def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]
             selected=selected,
             sources=project.read_columns(name).sources if traces else {},
             has_location=True,
-            exposures=exposures[name],
+            exposures=exposures.get(project.ids[name], {}),
         )
 
 

@@ -217,7 +217,7 @@ def _iter_inputs(permits: Sequence[CoalitionPermit]) -> Iterator[tuple[Coalition
 
 def format_gap_refusal(gap: RecordGap, *, is_waived: bool = False) -> str:
     """Explain why a read without a content hash is refused, without the gap's advice."""
-    waiver = ' An export\'s input is checked even with unbound_reads="allow".' if is_waived else ""
+    waiver = " An export's input is checked even if unbound reads are allowed." if is_waived else ""
     return f"{gap.message} No content hash shows that the data still matches its record.{waiver}"
 
 
