@@ -375,5 +375,6 @@ def _format_rows(rows: list[dict]) -> str:
     """Format the non-null cells of rows, because a view of all partitions has whichever columns any of them has."""
     lines = []
     for row in rows:
-        lines.append(sorted(cell for cell in row.items() if cell[1] is not None))
+        cells = {name: value for name, value in row.items() if value is not None}
+        lines.append(sorted(cells.items()))
     return str(lines)
