@@ -30,7 +30,6 @@ from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle.errors import NodeUnavailable, StepError, build_node_access_error
 from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
-from comity.steps.lifecycle.leases import LEASE_CAUSE
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.node_location import create_node_client
@@ -90,7 +89,7 @@ class GovernedRun:
                 self._check_unpermitted_models(partial(create_node_client, self._options.node))
         except StepError as error:
             self.error = error
-            can_test = not isinstance(error, NodeUnavailable) and LEASE_CAUSE not in error.codes
+            can_test = not isinstance(error, NodeUnavailable) and "lease_held" not in error.codes
             if self._step is None and self._names and can_test:
                 self._start_independent_tests(code)
             self._task.disable_hooks(is_testing=bool(self._independent_tests))

@@ -22,7 +22,6 @@ from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepDeferred
 from comity.steps.node_access.retrying_client import RetryingClient
 
-LEASE_CAUSE: Final = "lease_held"
 LEASE_WAIT_VARIABLE: Final = "COMITY_LEASE_WAIT_S"
 """Environment variable: how many seconds a dbt step waits for overlapping jobs. The default is 21600."""
 DEFAULT_LEASE_WAIT_S: Final = 6 * 3_600
@@ -107,7 +106,7 @@ def _wait_for_turn(
                 f"Step {request.step} was not started, because it is still waiting after {wait_max_s} s for"
                 f" {_describe_conflict(conflict)}. Run it again later, or increase {LEASE_WAIT_VARIABLE}."
             )
-            raise StepDeferred(text, [CodedReason(LEASE_CAUSE, message=text)])
+            raise StepDeferred(text, [CodedReason("lease_held", message=text)])
         if conflict != reported:
             notify(f"Waiting up to {remaining_s:.0f} s for {_describe_conflict(conflict)}.")
             reported = conflict
