@@ -9,12 +9,11 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from importlib import import_module
 
 import duckdb
 import pandas as pd
 import polars as pl
-import psycopg
-import psycopg2
 import pyarrow as pa
 import pytest
 
@@ -70,11 +69,11 @@ def warehouse():
     return create_warehouse("postgresql")
 
 
-@pytest.fixture(params=[psycopg2, psycopg], ids=["psycopg2", "psycopg"])
+@pytest.fixture(params=["psycopg2", "psycopg"])
 def any_driver(request, warehouse):
     with warehouse.connection() as connection:
         address = connection.dsn
-    return replace(warehouse, connection=lambda: closing(request.param.connect(address)))
+    return replace(warehouse, connection=lambda: closing(import_module(request.param).connect(address)))
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +168,9 @@ def test_session_formats_do_not_change_values_but_a_view_keeps_the_time_zone(war
     with warehouse.connection() as connection:
         address = connection.dsn
     options = "-c intervalstyle=iso_8601 -c bytea_output=escape -c extra_float_digits=-5 -c datestyle=German"
-    unusual = replace(warehouse, connection=lambda: closing(psycopg.connect(address, options=options)))
+    unusual = replace(
+        warehouse, connection=lambda: closing(import_module("psycopg").connect(address, options=options))
+    )
     warehouse.run(
         "create view {s}.t as select timestamptz '2026-01-01 23:30+00'::date as day, 0.1::float8 + 0.2 as sum,"
         " 'a'::bytea as data, interval '-1 year 2 days -03:00:00.5' as wait"
