@@ -54,7 +54,12 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.restricting import list_withheld_columns, plan_restriction, restrict_query
+from comity.steps.engines.restricting import (
+    RestrictedQuery,
+    list_withheld_columns,
+    plan_restriction,
+    restrict_query,
+)
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
@@ -68,6 +73,7 @@ class ModelWithholding:
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
     query_columns: set[str] = field(default_factory=set[str])
+    warnings: list[str] = field(default_factory=list[str])
 
 
 def restrict_model_query(
@@ -82,18 +88,18 @@ def restrict_model_query(
     withheld, engine, names = withholding.columns, model.engine, sorted(withholding.query_columns)
     if not withheld and not permitted.obligations:
         if needs_explicit_columns(model, permitted):
-            model.sql, _ = _build_plain_query(model, permitted, ())
+            model.sql, _, _ = _build_plain_query(model, permitted, ())
         return withholding
     build_query = _build_temp_table_query if uses_python_functions(model, permitted) else _build_plain_query
     try:
         with engine.translate_errors("The model's query failed", hide_values=bool(permitted.obligations)):
-            model.sql, removed = build_query(model, permitted, placeholders)
+            model.sql, removed, warnings = build_query(model, permitted, placeholders)
             require_constraints_met(model, names, withheld, find_replaced_columns(names, permitted))
     except EngineUnavailableError:
         raise
     except EngineFailedError as exc:
         raise build_unwritable_error(NOT_ENFORCEABLE, str(exc)) from None
-    return replace(withholding, rows=removed)
+    return replace(withholding, rows=removed, warnings=warnings)
 
 
 def plan_model_restriction(
@@ -153,23 +159,52 @@ def uses_python_functions(model: DbtModel, permitted: PermittedOutput) -> bool:
 
 def _build_plain_query(
     model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
-) -> tuple[str, int]:
-    """Return a restricted query in plain SQL, and the number of rows that it removes."""
+) -> tuple[str, int, list[str]]:
+    """Return a restricted query in plain SQL, the number of rows that it removes, and warnings."""
     restricted_query = model.plain_sql.restrict_query(model.subquery, permitted)
     if (model.has_contract or model.dialect == "postgres") and not has_value_obligations(permitted):
         # Don't cast enum columns to text. A contract fixes its own types. In PostgreSQL, an enum is defined outside the
         # table, and an enum column doesn't accept text.
         restricted_query = replace(restricted_query, casts={})
+    restricted_query = _keep_allowed_enums(model, permitted, restricted_query)
     # Count the rows now, because a query that reads its own table returns different rows once the model is built.
-    return restricted_query.build_select(placeholders), restricted_query.count_removed_rows(
-        restricted_query.rows
+    removed = restricted_query.count_removed_rows(restricted_query.rows)
+    return (
+        restricted_query.build_select(placeholders),
+        removed,
+        restricted_query.build_enum_warnings(model.name),
     )
+
+
+def _keep_allowed_enums(
+    model: DbtModel, permitted: PermittedOutput, query: RestrictedQuery
+) -> RestrictedQuery:
+    """Keep the type of each enum column that the permit doesn't change, unless that type may list withheld values."""
+    if not query.casts or query.original_row_count is not None:
+        return query
+    engine = model.engine
+    types = engine.get_column_types(model.subquery)
+    changed = find_replaced_columns(types, permitted).union(query.withheld)
+    secret_types = [
+        types[name] for name in changed.intersection(engine.get_enum_replacement_types(model.subquery))
+    ]
+    stored_as_text = set[str]()
+    if model.will_add_to_existing_table():
+        stored = engine.get_column_types(model.stored_rows)
+        stored_as_text = stored.keys() - engine.get_enum_replacement_types(model.stored_rows)
+    casts = dict[str, str]()
+    for name, text_type in query.casts.items():
+        # The name of a list or struct type contains the name of its enum.
+        shares_type = any(types[name] in other or other in types[name] for other in secret_types)
+        if shares_type or name in stored_as_text:
+            casts[name] = text_type
+    return replace(query, casts=casts)
 
 
 def _build_temp_table_query(
     model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
-) -> tuple[str, int]:
-    """Write a model's restricted rows to a temporary table, and return a query on it and the number of removed rows.
+) -> tuple[str, int, list[str]]:
+    """Write a model's restricted rows to a temporary table, and return the same as `_build_plain_query`.
 
     Using a temporary table means that dbt's statements and hooks never see a key or an original value.
     """
@@ -178,6 +213,7 @@ def _build_temp_table_query(
         restricted_query = restrict_query(
             engine, model.subquery, permitted, replaces=model.name if exists else ""
         )
+        restricted_query = _keep_allowed_enums(model, permitted, restricted_query)
         table = engine.create_temp_table(restricted_query.build_select(placeholders))
         engine.temporaries.remove(table)
     finally:
@@ -187,7 +223,8 @@ def _build_temp_table_query(
         if isinstance(engine, DuckDBEngine):
             engine.unregister_udfs()
     engine.temporaries.append(table)
-    return f"select * from {table}", restricted_query.count_removed_rows(table)
+    removed = restricted_query.count_removed_rows(table)
+    return f"select * from {table}", removed, restricted_query.build_enum_warnings(model.name)
 
 
 def require_supported_permit(model: DbtModel, permitted: PermittedOutput) -> None:

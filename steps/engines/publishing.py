@@ -148,18 +148,9 @@ def publish_query(
     target.warn(
         *clear_statistics(target.sql, checked, permit),
         *build_skipped_scan_warnings(engine, columns, permit),
-        *_build_enum_warnings(target, restricted_query),
+        *restricted_query.build_enum_warnings(str(target)),
     )
     return PublishResult(contents, build_withheld_report(restricted_query.withheld, removed, permit))
-
-
-def _build_enum_warnings(target: ConnectedTable, restricted_query: RestrictedQuery) -> list[str]:
-    return [
-        f"Column {name!r} is stored as text in {target}, so its values sort alphabetically instead of in the"
-        " order of its enum type. An enum type lists all of its values, including any that the permit withholds."
-        for name in restricted_query.casts
-        if name not in restricted_query.withheld
-    ]
 
 
 def _report_columns_and_refine_permit(

@@ -83,6 +83,14 @@ class RestrictedQuery:
             else max(0, self.original_row_count - self.engine.count_rows(permitted_rows))
         )
 
+    def build_enum_warnings(self, table: str) -> list[str]:
+        return [
+            f"Column {name!r} is stored as text in {table}, so its values sort alphabetically instead of in the"
+            " order of its enum type. An enum type lists all of its values, including any that the permit withholds."
+            for name in self.casts
+            if name not in self.withheld
+        ]
+
     def build_select(self, placeholders: Collection[str] = ()) -> str:
         """Build the SELECT statement for the permitted rows and columns.
 

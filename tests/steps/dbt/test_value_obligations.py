@@ -343,6 +343,21 @@ def test_enum_type_does_not_leak_filtered_person(database: Database) -> None:
     assert kinds in ([("text", "text[]")], [("varchar", "varchar[]")])
 
 
+@pytest.mark.parametrize("mask", [("pseudonym", {}), ("fixed", {}), ("coarser", {"first": 1})])
+def test_mask_changes_only_the_enums_that_list_masked_values(database: Database, mask: Any) -> None:
+    database.run("drop table if exists built; drop type if exists rank; drop type if exists login")
+    database.run("create type rank as enum ('low', 'high'); create type login as enum ('ab', 'cd')")
+    rows = "select cast('ab' as login) as a, cast('cd' as login) as b, cast('low' as rank) as c"
+    database.build(rows, term(mask[0], **mask[1]))
+    assert database.create_model(rows).engine.get_enum_replacement_types("built").keys() == {"c"}
+
+
+def test_enum_that_becomes_text_gets_a_warning(databases: dict[str, Database]) -> None:
+    model = databases["duckdb"].create_model("select false as a, cast('low' as enum('low', 'high')) as b")
+    permitted = build_permitted_output("north/built", [], term("without_flagged"))
+    assert len(restrict_model_query(model, permitted).warnings) == 1
+
+
 def test_enum_type_does_not_leak_small_group(databases: dict[str, Database]) -> None:
     rows = "select cast(x as enum('ab', 'cd')) as x from unnest(['ab', 'cd', 'cd']) as t(x)"
     terms = [CodedReason("min_group_rows", {"column": "x", "rows": 2})]
