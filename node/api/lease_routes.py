@@ -79,10 +79,9 @@ def _build_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
         return None
     realm = predict_environment(at.core, request.credential, request.ticket)
     inputs = _group_partitions(at, request.inputs)
-    if not request.outputs:
-        # Without a permit, a worker can read only the assets and the environment that its token covers.
-        readable = [asset for asset in inputs if at.is_in_scope(ReadRequest("", asset, "", 0, realm=realm))]
-        inputs = {asset: inputs[asset] for asset in readable}
+    # A worker can delay only the jobs that write the assets and the environment that its token covers.
+    outside = [asset for asset in inputs if not at.is_in_scope(ReadRequest("", asset, "", 0, realm=realm))]
+    unreserved = {asset: inputs.pop(asset) for asset in outside}
     return Lease(
         caller=_get_caller(at),
         realm=realm,
@@ -90,6 +89,8 @@ def _build_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
         step=escape_inline(request.step[:RUN_ID_CHARS_MAX]),
         outputs=_group_partitions(at, request.outputs),
         inputs=inputs,
+        # Without a permit, a worker can't read those inputs at all.
+        unreserved=unreserved if request.outputs else {},
     )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +33,11 @@ LEASES_PER_CALLER_MAX: Final = 1_024
 
 @dataclass(slots=True)
 class Lease:
-    """One step's lease. `outputs` and `inputs` map asset IDs to partitions, where `""` stands for all of them."""
+    """One step's lease. `outputs` and `inputs` map asset IDs to partitions, where `""` stands for all of them.
+
+    `unreserved` contains the inputs that the caller's token doesn't cover. The step waits for their current writers,
+    but doesn't delay later ones.
+    """
 
     caller: str
     realm: str
@@ -43,14 +47,15 @@ class Lease:
     inputs: dict[str, set[str]]
     is_held: bool = False
     expires_at: float = 0.0
+    unreserved: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
 
     def list_conflicts(self, other: Lease) -> list[str]:
-        """Return the assets that keep the two steps from running at the same time."""
+        """Return the assets that make this step wait for another."""
         if self.realm != other.realm:
             return []
         assets = set(_iter_overlaps(self.outputs, other.outputs))
         assets.update(_iter_overlaps(self.outputs, other.inputs))
-        assets.update(_iter_overlaps(self.inputs, other.outputs))
+        assets.update(_iter_overlaps(self.inputs | self.unreserved, other.outputs))
         return sorted(assets)
 
 
@@ -93,11 +98,11 @@ class LeaseQueue:
         """Grant a queued lease if its turn has come, or else return the first lease that it has to wait for."""
         if lease.is_held:
             return None
-        # A later lease is never granted if it conflicts with this one, so only the earlier ones matter.
+        is_earlier = True
         for other in self._leases.values():
             if other is lease:
-                break
-            if lease.list_conflicts(other):
+                is_earlier = False
+            elif (is_earlier or other.is_held) and lease.list_conflicts(other):
                 return other
         lease.is_held = True
         self._save()

@@ -11,6 +11,7 @@ from comity.node.derived_state.versions import (
     Version,
     list_intent_execution_records,
 )
+from comity.node.store.state_rows import VersionRelationRow
 from comity.protocol.bodies.execution import Intent, Permit, Start
 from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -20,11 +21,20 @@ LATER_INTENTS_MAX: Final = 16
 
 
 def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
-    """Check whether a step has started to write a later version, and has recorded no result."""
+    """Check whether a step that may have overwritten a version has started, and has recorded no result."""
     body, own_intent = version.body, core.record_set.get(version.body.intent, Intent)
     since = own_intent.header.at if own_intent is not None else version.header.at
     slot = (version.header.realm, body.asset, body.partition, body.generation)
-    return any(iter_unfinished_starts(core, slot, since, except_intents={body.intent, except_intent}))
+    ignored = {body.intent, except_intent}
+    if any(iter_unfinished_starts(core, slot, since, ignored)):
+        return True
+    relation = core.coalitions.node_state.find(VersionRelationRow, *slot[:3])
+    if relation is None or relation.generation != body.generation:
+        return False
+    # dbt writes in place, so a job without a lease that started during this version's build may have finished later.
+    own_position = core.store.get_row_number(body.start)
+    rivals = iter_unfinished_starts(core, (*slot[:3], body.generation - 1), since, ignored)
+    return any(core.store.get_row_number(start.id) > own_position for start in rivals)
 
 
 def iter_unfinished_starts(

@@ -10,8 +10,8 @@ RUNS, LAUNCHER = "runs", "launcher"
 class TrustedWorkload:
     """The workload `prod` on the node in `home`. Its tokens are files, as they are in a pod."""
 
-    def __init__(self, home, issuer, *options):
-        terms = ("--issuer", issuer.url, "--subject", RUNS, "--launcher", LAUNCHER, "--asset", "**")
+    def __init__(self, home, issuer, *options, asset="**"):
+        terms = ("--issuer", issuer.url, "--subject", RUNS, "--launcher", LAUNCHER, "--asset", asset)
         self._trusted = run_comity("worker", "trust", "prod", *terms, *options, "--home", home, "--json").json
         self._home, self.issuer = home, issuer
         self.rotate_tokens()

@@ -29,7 +29,9 @@ from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.interfaces import UNBOUND
 from manual_clock import ManualClock
 from study_coalitions import NORTH, build_policy_toml, run_study_harness, wait_until_truthy
+from trusted_workload import LAUNCHER, TrustedWorkload
 from worker_host import run_worker_host
+from workload_issuer import run_workload_issuer
 
 
 def build_request(outputs: str, inputs: str = "", **changes) -> LeaseRequest:
@@ -191,6 +193,49 @@ async def test_worker_cannot_block_or_release_outside_its_token(place):
             assert list_statuses(worker, build_request("plain/a")) == ["waiting"]
 
         await trio.to_thread.run_sync(check)
+
+
+@pytest.mark.slow
+async def test_workload_cannot_block_or_release_outside_its_scope(place):
+    def check(home, issuer):
+        workload = TrustedWorkload(home, issuer, "--class", "data-steward", asset="*/plain/a")
+        runs = workload.create_client()
+        local = NodeClient.from_directory(home)
+        for client, asset, code in (
+            (runs, "plain/b", "outside_of_token"),
+            (workload.create_client(LAUNCHER), "plain/a", "role_forbidden"),
+        ):
+            with pytest.raises(NodeError) as caught:
+                client.request_lease(build_request(asset))
+            assert caught.value.code == code
+
+        reader = build_request("plain/a", "plain/b")
+        writer = build_request("plain/b")
+        assert list_statuses(runs, reader) + list_statuses(local, writer) == ["held", "held"]
+        release(local, reader)
+        overlapping = build_request("plain/a")
+        assert list_statuses(local, overlapping) == ["waiting"]
+        release(runs, reader, writer)
+        release(local, overlapping)
+        assert list_statuses(runs, reader) == ["waiting"]
+        release(local, writer)
+        assert list_statuses(runs, reader) == ["held"]
+
+    with run_workload_issuer() as issuer:
+        async with run_worker_host(place) as host:
+            await trio.to_thread.run_sync(check, host.house.home.path, issuer)
+
+
+def test_one_queue_serves_all_coalitions_and_survives_a_restart(harness, node):
+    harness.create_coalition("other", [node], build_policy_toml({"*/b": "internal", "*/c": "internal"}))
+    holder = build_request("c", "a")
+    reader = build_request("b", "c")
+    writer = build_request("a")
+    assert list_statuses(node.bridge, holder, reader, writer) == ["held", "waiting", "waiting"]
+    harness.restart(node)
+    assert list_statuses(node.bridge, writer, reader, holder) == ["waiting", "waiting", "held"]
+    release(node.bridge, holder)
+    assert list_statuses(node.bridge, writer, reader) == ["held", "held"]
 
 
 def start_unhashed_write(node, asset: str) -> MaterializationRequest:

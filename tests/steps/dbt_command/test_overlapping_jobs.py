@@ -11,8 +11,10 @@ from dagster_dbt import DbtCliResource, dbt_assets
 
 from comity.dagster_bridge import govern
 from comity.node.api import lease_routes
+from comity.node.client import OutputSpec, StartRequest
 from comity.node.client.lease_schemas import LeaseEndRequest, LeaseRequest
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from dbt_processes import DBT, DbtProcess, run_dbt
 from dbt_shop import select
@@ -81,6 +83,35 @@ def test_sigterm_releases_the_lease(shop):
     process.send_signal(signal.SIGTERM)
     assert process.read_result().returncode != 0
     assert is_free(shop, "slow")
+
+
+def test_job_without_a_lease_that_dies_leaves_a_gap(shop):
+    def start_and_die():
+        step = shop.node.step([OutputSpec("customers", reversible=True)])
+        shop.node.bridge.start_output(StartRequest(step.intent, "customers"))
+
+    def list_gaps():
+        request = RelationsRequest(inputs=[PartitionName("customers")], with_gaps=True)
+        return shop.node.bridge.find_relations(request).inputs[0].gaps
+
+    shop.start()
+    shop.dbt("seed").expect(0)
+    start_and_die()
+    assert list_gaps() == ["unfinished_start"]
+    shop.dbt("seed").expect(0)
+    assert list_gaps() == []
+
+    # This job reads its hook from a pipe, so it is still running when the other one starts.
+    pipe = shop.harness.place / "pipe"
+    os.mkfifo(pipe)
+    with (shop.folder / "dbt_project.yml").open("a") as file:
+        file.write(f"\non-run-start: from read_csv('{pipe}', columns={{n:'int'}}, auto_detect=false)\n")
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(shop.dbt, "seed")
+        with pipe.open("w"):
+            start_and_die()
+        job.result().expect(0)
+    assert list_gaps() == ["unfinished_start"]
 
 
 def test_dagster_step_holds_its_lease_for_each_attempt(shop, monkeypatch):
