@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from subprocess import Popen
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import dagster as dg
@@ -83,6 +84,7 @@ from comity.node.client import (
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
 from comity.steps.lifecycle.errors import StepRefused
@@ -185,6 +187,12 @@ class _CachedDecision:
     """The plan for the step's dbt commands, if they have no permit."""
     lease: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     """Closing this releases the lease of a dbt step."""
+    dbt_processes: list[Popen[bytes]] = field(default_factory=list[Popen[bytes]])
+
+    def stop_dbt(self) -> None:
+        """Stop the step's dbt commands, which would otherwise keep building models that nothing records."""
+        for process in self.dbt_processes:
+            stop_dbt_process(process)
 
 
 class Gate:
@@ -347,13 +355,24 @@ class Gate:
         if isinstance(error, GovernanceFailure):
             shorten_traceback(error)
         with contextlib.suppress(Exception):
+            self._get_cached_decision(context).stop_dbt()
             self.on_outputs_stored(context)
         with contextlib.suppress(Exception):
             self._report_failure(context, step, error)
 
-    def on_attempt_ended(self, context: StepExecutionContext) -> None:
-        """Release a dbt step's lease, now that the step has recorded or reported all of its models."""
-        self._get_cached_decision(context).lease.close()
+    def on_dbt_started(self, context: StepExecutionContext, process: Popen[bytes]) -> None:
+        self._get_cached_decision(context).dbt_processes.append(process)
+
+    def on_attempt_ended(self, context: StepExecutionContext, *, has_succeeded: bool) -> None:
+        """Delete a dbt step's temporary files and release its lease, now that it has no more models to record."""
+        cached = self._get_cached_decision(context)
+        with cached.lease:
+            if not has_succeeded:
+                cached.stop_dbt()
+            # A successful step may have left a command running that has yet to read its plan.
+            if all(process.poll() is not None for process in cached.dbt_processes):
+                for models in filter(None, (cached.dbt, cached.step.dbt if cached.step else None)):
+                    models.close()
 
     def _report_failure(
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException

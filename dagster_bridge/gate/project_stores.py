@@ -67,6 +67,7 @@ from comity.dagster_bridge.introspection.step_facts import (
     get_step_asset_id,
     list_output_partitions,
 )
+from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
@@ -436,9 +437,15 @@ def _prepare_directly_written_output(
     """Prepare an output that dbt or the asset's function has already stored, so that it can be checked and recorded.
 
     If an external program such as dbt Cloud built a dbt model, Comity could not enforce the permit on it. Such a model
-    is refused if its permit is restricted.
+    is refused if its permit is restricted. A model that the step's own dbt command selected must have been built by it.
     """
     name = get_step_asset_id(context, key)
+    if step.dbt is not None and step.dbt.has_failed(name):
+        text = (
+            f"{name} was not recorded, because dbt did not build it through Comity. Check dbt's log for the model's"
+            " error, and disable any dbt plugin that keeps or clones tables."
+        )
+        raise WriteRefused(text, [CodedReason(NOT_ENFORCEABLE, {"asset": name}, message=text)], step.response)
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
     if step.dbt is not None and build_result is not None:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
 from pathlib import Path
+from subprocess import Popen
 from types import SimpleNamespace
 from typing import Any, Final, Protocol, TypeAlias, cast
 
@@ -98,7 +99,11 @@ class ComputeGate(Protocol):
         """Handle the failure of a step, given the error that Dagster displays."""
         ...
 
-    def on_attempt_ended(self, context: StepExecutionContext) -> None:
+    def on_dbt_started(self, context: StepExecutionContext, process: Popen[bytes]) -> None:
+        """Handle the start of a dbt command that `rewrite_dbt_command` has replaced."""
+        ...
+
+    def on_attempt_ended(self, context: StepExecutionContext, *, has_succeeded: bool) -> None:
         """Handle the end of an attempt, whether the step has succeeded, failed, or is going to be retried."""
         ...
 
@@ -559,11 +564,15 @@ def _install_result_hooks() -> None:
 
     @patch_function(execute_plan, ATTEMPT_STEP)
     def attempt_step(attempt: Any, context: StepExecutionContext, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        has_succeeded = False
         try:
-            yield from attempt(context, *args, **kwargs)
+            with contextlib.closing(attempt(context, *args, **kwargs)) as events:
+                for event in events:
+                    has_succeeded |= event.is_step_success
+                    yield event
         finally:
             if (gate := get_op_gate(context.op_def)) is not None:
-                gate.on_attempt_ended(context)
+                gate.on_attempt_ended(context, has_succeeded=has_succeeded)
 
     @patch_function(dg.OpExecutionContext, LOG_EVENT)
     def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
@@ -652,11 +661,16 @@ def install_dbt_hook() -> None:
         if command != args and (context := get_current_step()) is not None:
             warn_if_dbt_2(context.log, args[0])
         step = get_current_step() or _find_step_of_thread()
-        if step is not None and (gate := get_op_gate(step.op_def)) and gate.is_production_run(step):
+        if step is None or (gate := get_op_gate(step.op_def)) is None:
+            return run.__func__(cls, command, **kwargs)
+        if gate.is_production_run(step):
             from comity.steps.dbt.plan import GOVERNED_VARIABLE
 
             kwargs["env"] = {**kwargs["env"], GOVERNED_VARIABLE: "1"}
-        return run.__func__(cls, command, **kwargs)
+        started = run.__func__(cls, command, **kwargs)
+        if command != args:
+            gate.on_dbt_started(step, started.process)
+        return started
 
     setattr(run_governed_command, _GATE_ATTRIBUTE, True)
     invocation: Any = DbtCliInvocation

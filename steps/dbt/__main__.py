@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,7 @@ from comity.steps.dbt.internals import (
     run_dbt_in_audit_mode,
     run_with_dbt_project,
 )
+from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.plan import DbtPlan, read_plan
 
 
@@ -45,6 +47,8 @@ def main(arguments: list[str]) -> None:
     try:
         plan = None if arguments[0] == INSPECT_COMMAND else read_plan(Path(arguments[0]))
         _import_dbt()
+        if plan is not None:
+            interrupt_once(signal.SIGINT, signal.SIGTERM)
         if plan is None:
             run_with_dbt_project(arguments[1:], serve_table_requests)
         elif plan.in_audit_mode:

@@ -123,6 +123,7 @@ class PermitEnforcer:
         """Return a message if the selected models must not be built with this target, or else an empty string."""
         self.load_manifest(manifest)
         models = sorted(selected.keys() & self._states.keys())
+        self._results.append_selected_models(models)
         if not (problem := self._rules.find_destination_problem(selected[model] for model in models)):
             return ""
         for model in models:
@@ -274,6 +275,7 @@ class PermitEnforcer:
             state.withheld.columns |= withheld.columns
             state.withheld.query_columns |= withheld.query_columns
             state.withheld.rows += withheld.rows
+            state.warnings += withheld.warnings
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
         """Check a built model against its permit, and report the model's digest in the run's results file.

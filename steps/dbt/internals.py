@@ -22,7 +22,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.partial_parsing import install_stale_file_check
 from comity.steps.dbt.patching import patch_method
-from comity.steps.dbt.plugins import BypassCheck, disable_state_plugin
+from comity.steps.dbt.plugins import BypassCheck, disable_state_plugin, run_materialization
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.table_changes import drop_stored_failures
 
@@ -31,6 +31,7 @@ SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
 
 REQUIRED_DBT_APIS: Final = {
     "dbt.cli.main": ("cli.commands",),
+    "dbt.clients.jinja": ("MacroStack.push(self, name)",),
     "dbt.flags": ("get_flags",),
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
     "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
@@ -41,6 +42,7 @@ REQUIRED_DBT_APIS: Final = {
     "dbt.task.base": (
         "BaseRunner.on_skip(self)",
         "BaseRunner.compile_and_execute(self, ...)",
+        "BaseRunner.after_execute(self, ...)",
         "BaseRunner.safe_run(self, ...)",
         "BaseRunner.run_with_hooks(self, ...)",
         "BaseRunner.error_result(self, node, message, start_time, timing_info)",
@@ -326,18 +328,20 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
 
     def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
-        bypass_check.mark_reached(arguments["self"], arguments["model"])
         try:
             _prepare_build(enforcer, model, arguments)
-            result = original()
+            result, is_built = run_materialization(original, arguments["model"], arguments["context"])
         except Exception as exc:
             if reason := enforcer.explain_error(model, exc):
                 raise model.build_dbt_error(f"{exc}\n{reason}") from exc
             raise
+        if not is_built:
+            return result
         # A microbatch model is checked after its last batch.
         if not isinstance(arguments["self"], run.MicrobatchBatchRunner):
             with model.translate_driver_errors():
                 enforcer.on_after_build(model)
+        bypass_check.mark_built(arguments["self"], arguments["model"])
         return result
 
     def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:

@@ -193,6 +193,7 @@ class ModelResultsFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._reached_models_path = path.with_suffix(".reached")
+        self._selected_models_path = path.with_suffix(".selected")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -205,6 +206,16 @@ class ModelResultsFile:
         """Record that dbt has reached a model, and is about to either skip or build it."""
         with open(self._reached_models_path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode((model, is_skipped)) + b"\n")
+
+    def append_selected_models(self, models: list[str]) -> None:
+        """Record the models that a command is about to build."""
+        with open(self._selected_models_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(models) + b"\n")
+
+    def is_selected(self, model: str) -> bool:
+        """Check whether any of the step's commands has set out to build a model."""
+        path = self._selected_models_path
+        return path.exists() and msgspec.json.encode(model) in path.read_bytes()
 
     def list_skipped(self) -> set[str]:
         """Return the models that dbt has skipped, and that none of the step's other commands has tried to build."""

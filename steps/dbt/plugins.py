@@ -30,21 +30,37 @@ def disable_state_plugin() -> None:
     patch_method(import_module("dbt.plugins.manager").PluginManager, "from_modules", load_plugins)
 
 
+def run_materialization(build: Callable[[], Any], node: Any, context: Mapping[str, Any]) -> tuple[Any, bool]:
+    """Call `build`, and return its result and whether it ran the model's own materialization in `context`.
+
+    A plugin that was loaded before Comity's hook may have replaced `build`, so its result proves nothing.
+    """
+    macros = set[str]()
+
+    def track_macro(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        macros.add(arguments["name"])
+        return original()
+
+    patch_method(context["context_macro_stack"], "push", track_macro)
+    result = build()
+    return result, any(f".materialization_{node.get_materialization()}_" in macro for macro in macros)
+
+
 class BypassCheck:
-    """Tracks the models and batches that have reached Comity's hook, and fails any other that dbt reports as done."""
+    """Tracks the models and batches that Comity's hook has built, and fails any other that dbt reports as done."""
 
     def __init__(self, check_table: Callable[[Any], str]) -> None:
         self._check_table = check_table
-        self._reached: set[tuple[str, int | None]] = set()
+        self._built: set[tuple[str, int | None]] = set()
 
     def install(self) -> None:
         patch_method(import_module("dbt.task.runnable").GraphRunnableTask, "call_runner", self._watch_runner)
 
-    def mark_reached(self, runner: Any, node: Any) -> None:
-        self._reached.update([(node.unique_id, None), (node.unique_id, getattr(runner, "batch_idx", None))])
+    def mark_built(self, runner: Any, node: Any) -> None:
+        self._built.update([(node.unique_id, None), (node.unique_id, getattr(runner, "batch_idx", None))])
 
     def is_bypassed(self, runner: Any, result: Any) -> bool:
-        if (runner.node.unique_id, getattr(runner, "batch_idx", None)) in self._reached:
+        if (runner.node.unique_id, getattr(runner, "batch_idx", None)) in self._built:
             return False
         if result is not None and str(result.status) in _FAILED_STATUSES:
             return False
@@ -59,7 +75,13 @@ class BypassCheck:
             # The innermost check comes before the result is logged or recorded. A plugin may skip it, too.
             for method in ("compile_and_execute", "safe_run", "run_with_hooks"):
                 patch_method(runner, method, partial(self._check_result, runner))
+            patch_method(runner, "after_execute", partial(self._log_result, runner))
         return original()
+
+    def _log_result(self, runner: Any, original: Callable[[], Any], arguments: Mapping[str, Any]) -> None:
+        """Don't log a false success, on which Dagster would stop dbt before the table has been checked."""
+        if not self.is_bypassed(runner, next(iter(arguments.values()))):
+            original()
 
     def _check_result(self, runner: Any, original: Callable[[], Any], _: Mapping[str, Any]) -> Any:
         started_at = time.time()

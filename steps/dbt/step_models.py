@@ -76,9 +76,13 @@ class DbtModels:
         self._prepared: set[str] = set()
         self._warnings: set[str] = set()
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
-        weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
+        self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = ModelResultsFile(self._folder / "results.jsonl")
         self.plan = DbtPlan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
+
+    def close(self) -> None:
+        """Delete the plan and results files now. Otherwise, they last until the process exits normally."""
+        self._remove_folder()
 
     def set_plan(
         self,
@@ -159,6 +163,11 @@ class DbtModels:
     def get_build_result(self, name: str) -> ModelResult | None:
         """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
         return self._results.read_latest().get(self.ids[name])
+
+    def has_failed(self, name: str) -> bool:
+        """Check whether a governed dbt command has selected a model, but hasn't built it under its permit."""
+        result = self.get_build_result(name)
+        return self._results.is_selected(self.ids[name]) if result is None else result.problem is not None
 
     def list_unreported_builds(self) -> dict[str, ModelResult]:
         """Return the models that dbt has built but `prepare_output` hasn't received, in the order of their builds."""

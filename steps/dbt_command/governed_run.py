@@ -15,6 +15,7 @@ from comity.node.client.version_responses import DbtModelReport
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.internals import install_build_observer
+from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
@@ -36,19 +37,6 @@ from comity.steps.node_access.node_location import create_node_client
 from comity.steps.node_access.retrying_client import RetryingClient
 
 
-def _interrupt_on_sigterm(stack: ExitStack) -> None:
-    """Treat the first SIGTERM like Ctrl+C, so that dbt cancels its queries before the lease is released."""
-
-    def interrupt(*_: object) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        raise KeyboardInterrupt
-
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if is_main_thread and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, interrupt)
-        stack.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
-
-
 class GovernedRun:
     """The state of one dbt command. dbt calls `find_stop` and `record_result` from several threads.
 
@@ -58,6 +46,9 @@ class GovernedRun:
     """
 
     def __init__(self, task: DbtTask, options: CommandOptions) -> None:
+        # From here until the process exits, there are temporary files to delete, and then also queries to cancel.
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            interrupt_once(signal.SIGTERM)
         self._task, self._options, self._lock = task, options, threading.Lock()
         self._names = {model: task.project.tables[model].asset for model in task.relations}
         self._models = DbtModels({name: model for model, name in self._names.items()})
@@ -78,7 +69,6 @@ class GovernedRun:
 
     def begin(self, code: CodeMeasurement, stack: ExitStack) -> None:
         """Get the decision, and start the permitted models. Closing `stack` reports those that weren't recorded."""
-        _interrupt_on_sigterm(stack)
         try:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:

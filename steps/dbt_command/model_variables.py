@@ -9,7 +9,9 @@ from typing import Any, Final
 
 _ENV_VAR_CALL: Final = re.compile(r"""\benv_var\s*\(\s*(?:var\s*=\s*)?\\*['"]([^'"\\]+)""")
 _SECRET_NAME: Final = re.compile(
-    r"SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|(API|ACCESS|PRIVATE)_?KEY|(^|_)(PWD|PASS)$", re.IGNORECASE
+    r"SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|(API|ACCESS|PRIVATE|ENCRYPTION|SIGNING|HMAC)_?KEY"
+    r"|(^|_)(PWD|PASS|SALT|PEPPER)$",
+    re.IGNORECASE,
 )
 """Matches dbt's prefix `DBT_ENV_SECRET` and other names of secrets, because a hash would let others test guesses."""
 

@@ -7,9 +7,12 @@ from pathlib import Path
 import duckdb
 
 from agents import create_query_member
+from comity.dagster_bridge import govern
 from comity.node.client import ReadRequest
 from comity.node.node_dir.config import read_config, write_config
 from dbt_commands import DbtCommand
+from dbt_locations import build_dbt_definitions
+from dbt_processes import DBT, run_dbt
 from study_coalitions import (
     NORTH,
     build_policy_toml,
@@ -43,6 +46,17 @@ class Shop:
 
     def dbt(self, *arguments, **variables):
         return DbtCommand(self.folder, *arguments, COMITY_HOME=str(self.node.home), **variables)
+
+    def govern(self, definitions):
+        """Govern Dagster definitions of this project, and return the job that materializes their assets."""
+        governed = govern(definitions, home=self.node.home, code_root=self.folder, purpose="study")
+        return governed.resolve_implicit_global_asset_job_def()
+
+    def materialize(self, *command):
+        """Run a dbt command as a governed Dagster step, and return the result of the run."""
+        run_dbt([DBT, "parse", "--quiet"], self.folder).check_returncode()
+        definitions = build_dbt_definitions(self.folder / "target/manifest.json", *command)
+        return self.govern(definitions).execute_in_process(raise_on_error=False)
 
     def query(self, sql, file="shop"):
         with duckdb.connect(self.folder / f"{file}.duckdb") as database:

@@ -23,6 +23,28 @@ import os
 if os.environ.get("DBT_ENGINE_MANAGE_STATE") != "false":
     raise RuntimeError("The plugin is on.")
 """
+SKIPPING_PLUGIN = """
+from dbt.contracts.results import RunResult, RunStatus
+from dbt.task.run import MicrobatchBatchRunner, ModelRunner
+
+def replace_build(owner):
+    original = owner._execute_model
+
+    def build(self, hook_ctx, context_config, model, context, *more, **options):
+        if not model.name.startswith("kept"):
+            return original(self, hook_ctx, context_config, model, context, *more, **options)
+        if owner is ModelRunner:
+            return RunResult.from_node(model, RunStatus.Success, "Reused")
+        context["store_raw_result"]("main", "Reused")
+        return self._build_succesful_run_batch_result(model, context, self.batches[self.batch_idx], 0)
+
+    owner._execute_model = build
+
+replace_build(ModelRunner)
+replace_build(MicrobatchBatchRunner)
+"""
+BATCHES = """{{ config(materialized='incremental', incremental_strategy='microbatch', event_time='made',
+    batch_size='year', begin='2024-01-01') }} select now() as made"""
 DEFINITIONS = """
 import dagster as dg
 from dagster_dbt import DbtCliResource, dbt_assets
@@ -102,6 +124,18 @@ def test_dagster_run_masks_the_model_as_it_is_now_written(shop):
     run(shop, "dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*")
     assert shop.query("from repeat_buyers") == MASKED_ROWS
     assert shop.node.get_latest_version("repeat_buyers")["rows"] == 2
+
+
+def test_table_that_a_plugin_keeps_from_inside_the_hook_gets_no_record(shop):
+    shop.start()
+    shop.write(kept="select now() as made", kept_batches=BATCHES, batches=BATCHES)
+    shop.query("create table kept as select now() as made; create table kept_batches as from kept")
+    (shop.harness.place / "dbt_skipping.py").write_text(SKIPPING_PLUGIN)
+    models = json.loads(run(shop, "comity", "dbt", "--json", "build", status=1))["models"]
+    assert {name: (model["status"], bool(model["record"])) for name, model in models.items()} == {
+        **dict.fromkeys(("customers", "repeat_buyers", "batches"), ("success", True)),
+        **dict.fromkeys(("kept", "kept_batches"), ("error", False)),
+    }
 
 
 def test_v2_parser_is_refused(shop):

@@ -1,5 +1,6 @@
 """Tests that plugins, dbt's parse cache, and environment variables can't change a build without Comity noticing."""
 
+import gc
 import os
 
 import pytest
@@ -7,9 +8,12 @@ import pytest
 from dbt_projects import GovernedRun
 from dbt_shop import select
 from permits import build_permitted_output
-from study_coalitions import APPROVED, DEFERRED, build_asset_rule
+from study_coalitions import APPROVED, DEFERRED, build_asset_rule, build_policy_toml
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 PLUGIN = """
 import os
@@ -23,7 +27,11 @@ original = getattr(getattr(run, owner), method)
 def replace(runner, *arguments):
     if runner.node.name != "repeat_buyers":
         return original(runner, *arguments)
-    return RunResult.from_node(runner.node, RunStatus.Success, "Reused")
+    result = RunResult.from_node(runner.node, RunStatus.Success, "Reused")
+    if method == "run_with_hooks":
+        runner.node.update_event_status(node_status=result.status, finished_at="2026-01-01T00:00:00")
+        getattr(runner, os.environ.get("LOGGED_BY", "after_execute"))(result)
+    return result
 
 setattr(getattr(run, owner), method, replace)
 """
@@ -43,6 +51,7 @@ def add_plugin(shop):
     "replaced",
     [
         "ModelRunner.execute",
+        "ModelRunner._execute_model",
         "ModelRunner.run_with_hooks",
         "MicrobatchModelRunner.execute",
         "MicrobatchBatchRunner.execute",
@@ -58,6 +67,23 @@ def test_model_that_a_plugin_skips_fails_without_a_record(shop, replaced):
     done.expect(1, customers="success", repeat_buyers="error", reader="skipped")
     assert done.report["models"]["repeat_buyers"]["status"] != "success"
     assert not done.report["models"]["repeat_buyers"]["record"]
+
+
+# dagster-dbt's log reader ignores the request to close when a step stops reading.
+@pytest.mark.filterwarnings("ignore:.*_stream_stdout:pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("logged_by", ["after_execute", "print_result_line"])
+def test_dagster_records_no_unrestricted_model_that_a_plugin_reports(shop, monkeypatch, logged_by):
+    shop.start(policy=build_policy_toml({"*/**": "internal"}))
+    assert shop.materialize().success
+    add_plugin(shop)
+    monkeypatch.setenv("REPLACED", "ModelRunner.run_with_hooks")
+    monkeypatch.setenv("LOGGED_BY", logged_by)
+    assert not shop.materialize().success
+    generations = [
+        shop.node.get_latest_version(name)["generation"] for name in ("customers", "repeat_buyers")
+    ]
+    assert generations == [2, 1]
+    gc.collect()
 
 
 def test_unmasked_table_that_a_plugin_leaves_is_emptied(shop):
