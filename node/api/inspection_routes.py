@@ -14,7 +14,10 @@ from comity.node.api.context import (
     run_generator_incrementally,
 )
 from comity.node.client.adoption_schemas import InspectionsRequest, InspectionsResponse
+from comity.node.client.step_schemas import ReadRequest
 from comity.node.client.stored_data_responses import StoredDataStatus
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.inspected_relations import save_hook_writes
 from comity.node.intents.execution import inspection_results
 from comity.node.views.stored_data import collect_stored_data_status
 
@@ -39,6 +42,14 @@ async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> 
         )
         response.ignored.extend(part.ignored)
         response.writing_runs.extend(part.writing_runs)
+    environment = realm or await at.service.call(get_default_environment, at.core)
+
+    def is_in_scope(asset: str) -> bool:
+        return at.is_in_scope(ReadRequest("", asset, "", 0, realm=environment))
+
+    for first in range(0, len(body.hook_writes), RESULTS_PER_CALL):
+        writes = body.hook_writes[first : first + RESULTS_PER_CALL]
+        await at.service.call(save_hook_writes, at.core, writes, environment, is_in_scope)
     return build_json_response(response)
 
 

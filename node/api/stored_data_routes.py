@@ -27,6 +27,7 @@ from comity.node.client.step_schemas import ReadRequest, RefusalRequest
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.inspected_relations import collect_known_relations
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
@@ -67,8 +68,11 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
     await at.service.call(sync_audit_mode, at.core)
     realm = await at.service.call(predict_environment, at.core, body.credential, "")
 
+    def is_in_scope(asset: str) -> bool:
+        return at.is_in_scope(ReadRequest("", asset, "", 0, realm=realm))
+
     def describe(name: PartitionName) -> LatestRecord:
-        if not at.is_in_scope(ReadRequest("", name.asset, "", 0, realm=realm)):
+        if not is_in_scope(name.asset):
             return LatestRecord("outside_of_token")
         return describe_latest_record(
             at.core,
@@ -80,9 +84,11 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
 
     records = await run_generator_incrementally(at.service, _map_incrementally(describe, body.partitions))
     restores = await at.service.call(at.core.restore_state.read_restores)
-    return build_json_response(
-        LatestRecordsResponse(records, realm, [(restore.backup, restore.at) for restore in restores])
-    )
+    response = LatestRecordsResponse(records, realm, [(restore.backup, restore.at) for restore in restores])
+    if body.with_relations:
+        known = collect_known_relations(at.core, realm, is_in_scope)
+        response = replace(response, known=await run_generator_incrementally(at.service, known))
+    return build_json_response(response)
 
 
 @routes.post("/relations", RelationsResponse)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from comity.node.client.reason_schemas import CodedReason
-from comity.node.client.stored_data_schemas import InspectionStatus, PartitionName, WriteEvidence
+from comity.node.client.stored_data_schemas import InspectionStatus, PartitionName, Relation, WriteEvidence
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,8 @@ class LatestRecordsRequest:
     """The credential or preview, as in `StepRequest`. It determines the environment."""
     with_refusals: bool = False
     """Whether to fill in `is_refused`, which evaluates each version's intent again."""
+    with_relations: bool = False
+    """Whether to fill in `known`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,40 @@ class LatestRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class HookWrite:
+    """The content digests of a dbt model's table before and after hooks wrote it. Neither is signed."""
+
+    relation: Relation
+    before: str
+    after: str
+
+
+@dataclass(frozen=True, slots=True)
+class RememberedExport:
+    """A relation into which an export was built, with the record of that build."""
+
+    asset: str
+    model: str
+    """dbt's unique ID for the model, which the project may no longer have."""
+    relation: Relation
+    record: LatestRecord
+    partition: str = ""
+    is_latest: bool = False
+    """Whether the record is also the latest one of its partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownRelations:
+    """What the node remembers about the dbt relations of one environment, for `comity inspect`."""
+
+    relations: list[Relation] = field(default_factory=list[Relation])
+    """Every relation that has had a record."""
+    exports: list[RememberedExport] = field(default_factory=list[RememberedExport])
+    hook_writes: list[HookWrite] = field(default_factory=list[HookWrite])
+    """For each table that only hooks have changed, the digest in its record and the one after the latest hooks."""
+
+
+@dataclass(frozen=True, slots=True)
 class LatestRecordsResponse:
     """The latest record of each requested partition, in the same order."""
 
@@ -59,6 +95,8 @@ class LatestRecordsResponse:
     """The environment that the records were looked up in."""
     restore_periods: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     """The periods whose records may be lost, as in `StepResponse`."""
+    known: KnownRelations | None = None
+    """The environment's dbt relations. Set only on request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +180,8 @@ class InspectionsRequest:
     """The environment, from `LatestRecordsResponse`. Defaults to that of runs that specify no credential."""
     finished_runs: list[str] = field(default_factory=list[str])
     """The runs from an earlier response's `writing_runs` that have ended, and so are no longer writing."""
+    hook_writes: list[HookWrite] = field(default_factory=list[HookWrite])
+    """Up to 1,000 writes by the hooks of a governed dbt command, for later inspections to accept."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,11 @@ from comity.node.client.adoption_schemas import (
     AdoptionCandidate,
     AdoptionPlan,
     AdoptionPlanRequest,
+    HookWrite,
     InspectionResult,
     InspectionsRequest,
     InspectionsResponse,
+    KnownRelations,
     LatestRecord,
     LatestRecordsRequest,
     LatestRecordsResponse,
@@ -73,6 +75,22 @@ class StoredDataClient(DerivedClient):
             self.realm, self.restore_periods = response.realm, response.restore_periods
             records += response.records
         return records
+
+    def fetch_known_relations(self) -> KnownRelations:
+        """Return what the node remembers about dbt relations. A node before 0.8.0 reports none."""
+        request = LatestRecordsRequest([], self.credential, with_relations=True)
+        try:
+            return self._post("/v1/latest-records", request, LatestRecordsResponse).known or KnownRelations()
+        except NodeError as exc:
+            if exc.code not in ("not_found", "form_invalid"):
+                raise
+            return KnownRelations()
+
+    def report_hook_writes(self, writes: Sequence[HookWrite], realm: str) -> None:
+        for part in _split_for_requests(writes):
+            self._post(
+                "/v1/inspections", InspectionsRequest([], realm, hook_writes=part), InspectionsResponse
+            )
 
     def plan_adoption(
         self, candidates: Sequence[AdoptionCandidate], graph: ProjectGraph

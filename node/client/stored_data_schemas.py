@@ -86,6 +86,9 @@ class Protection:
     column: str = ""
 
 
+EXPORT_PROTECTION: Final = Protection("rule", "its status as an export")
+
+
 @dataclass(frozen=True, slots=True)
 class RelationBuild:
     """Where and how dbt built a version."""
@@ -100,6 +103,8 @@ class RelationBuild:
     """For a relation that stores its query, such as a materialized view, a digest of that query if it is known."""
     other_relations: list[Relation] = field(default_factory=list[Relation])
     """The relations that the step built earlier under the same permit, as in a loop over the targets of tenants."""
+    hook_digests: list[str] = field(default_factory=list[str])
+    """Set by the node: the table's content digests after the hooks of recent dbt commands, oldest first."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -449,6 +449,8 @@ class AdoptionReport(TypedDict):
     """If the outcome is `defer`, the requirements that would help unblock it."""
     downstream_of_classified: NotRequired[list[str]]
     """The adopted assets that are downstream of classified columns, and may contain renamed copies without a class."""
+    not_adoptable: NotRequired[list[str]]
+    """The governed assets in `left_out` whose data violates the policy, can't prove compliance, or is unreadable."""
 
 
 class InspectedAsset(TypedDict):
@@ -459,13 +461,24 @@ class InspectedAsset(TypedDict):
     status: InspectionStatus
     """The worst result among the asset's partitions."""
     reason: str
-    """For `changed`, `violates`, and `unreadable`, what was found."""
+    """For `changed`, `violates`, and `unreadable`, what was found. With any status, it may also describe an export's
+    backups, say that dbt hooks wrote the table after its record, or specify a table that the project no longer builds.
+    """
     partitions: int
     """The number of partitions inspected, or 1 for an unpartitioned asset."""
     failed_partitions: list[str]
     """The partitions that have changed, violate the policy, or could not be read."""
     unchecked: list[str]
     """What could not be checked, such as list filters and sealed data."""
+
+
+class UnrecordedTable(TypedDict):
+    """A table or view in a dbt export's schema that has no record, but has personal or other classified columns."""
+
+    table: str
+    """The database, schema, and name."""
+    columns: list[str]
+    """The columns whose names have a class in the schema's exports, or upstream of them."""
 
 
 class InspectionReport(TypedDict):
@@ -475,6 +488,8 @@ class InspectionReport(TypedDict):
     """The assets that were inspected."""
     left_out: list[SkippedAsset]
     """The selected assets that were not inspected, for example because they store nothing."""
+    unrecorded_tables: list[UnrecordedTable]
+    """The tables that the readers of the selected exports may be able to read, although no policy was applied."""
 
 
 class AssetUse(TypedDict):

@@ -144,15 +144,20 @@ def describe_latest_record(
     if (latest := ReplacedVersion.find(core, asset, partition, realm)) is None:
         is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
         return LatestRecord("" if is_governed else "ungoverned")
+    rolled_back = ReplacedVersion.find_rolled_back(core, asset, partition, realm)
+    return describe_record(latest, rolled_back, with_refusals=with_refusals)
+
+
+def describe_record(
+    latest: ReplacedVersion, rolled_back: ReplacedVersion | None = None, *, with_refusals: bool = False
+) -> LatestRecord:
+    """Describe the latest version that was written to a location, for comparison with the data there."""
     content = latest.body.content
     has_older_rules = bool(latest.list_unrecorded_coalitions()) or any(
         explain_outdated_permit(*record) for record in latest.records
     )
     was_adopted = any(is_adopted(coalition, version.body) for coalition, version in latest.records)
-    state, rolled_back = (
-        latest.records[0][1].header.governance,
-        ReplacedVersion.find_rolled_back(core, asset, partition, realm),
-    )
+    state = latest.records[0][1].header.governance
     return LatestRecord(
         actuation=latest.records[0][1].id.hex(),
         digest=content.digest.hex() if latest.is_hashed else "",

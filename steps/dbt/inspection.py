@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import nullcontext
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
+from comity.steps.dbt.schema_tables import list_schema_tables
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
 from comity.steps.engines.exports import build_skipped_scan_warnings
@@ -54,6 +56,27 @@ def serve_table_requests(adapter: Any, manifest: Any) -> None:
             sys.stdout.buffer.flush()
 
 
+def _build_placeholder_node(unique_id: str, profile: Any) -> Any:
+    """Build a dbt node with default settings, through which the table of a deleted or disabled model can be read."""
+    nodes, resources = import_module("dbt.contracts.graph.nodes"), import_module("dbt.artifacts.resources")
+    kind, package, name = unique_id.split(".")[:3]
+    is_snapshot = kind == "snapshot"
+    return (nodes.SnapshotNode if is_snapshot else nodes.ModelNode)(
+        database=profile.database,
+        schema=profile.schema,
+        name=name,
+        alias=name,
+        resource_type=import_module("dbt.node_types").NodeType("snapshot" if is_snapshot else "model"),
+        package_name=package,
+        path="",
+        original_file_path="",
+        unique_id=unique_id,
+        fqn=[package, name],
+        checksum=resources.FileHash.empty(),
+        config=resources.SnapshotConfig() if is_snapshot else resources.ModelConfig(),
+    )
+
+
 class _TableInspector:
     def __init__(self, adapter: Any, manifest: Any) -> None:
         self._adapter, self._manifest, self._self_test = adapter, manifest, SelfTest()
@@ -69,7 +92,10 @@ class _TableInspector:
     def answer(self, request: TableRequest) -> TableResponse:
         if request.action == "manifest":
             return TableResponse(manifest=describe_manifest(self._manifest))
-        if (node := copy.copy(self._manifest.nodes.get(request.model))) is None:
+        node = copy.copy(self._manifest.nodes.get(request.model))
+        if request.relation and (node is None or node.is_ephemeral_model):
+            node = _build_placeholder_node(request.model, self._adapter.config.credentials)
+        if node is None:
             return TableResponse(error=f"The dbt project has no {request.model}. Run `dbt parse`.")
         own = identify_relation(self._adapter, node)
         relation = request.relation or own
@@ -90,6 +116,8 @@ class _TableInspector:
                 if error := self._connect():
                     return TableResponse(relation, error)
                 model = DbtModel(self._adapter, node, {})
+                if request.action == "list_schema":
+                    return TableResponse(relation, tables=list_schema_tables(model))
                 return (
                     replace(self._read_table(model, request), relation=relation)
                     if model.get_relation()

@@ -22,10 +22,11 @@ class TableRequest:
 
     The actions are `describe` (list the columns), `hash`, `find_values` (list those of `columns` that aren't empty),
     `check` (against `permitted`), and `measure` (check, and then describe the content as a build would).
-    `manifest` requests the parsed project, and needs no model.
+    `manifest` requests the parsed project, and needs no model. `list_schema` lists the relation's neighbors.
+    With a `relation`, the project doesn't need to have the model any more.
     """
 
-    action: Literal["describe", "hash", "find_values", "check", "measure", "manifest"]
+    action: Literal["describe", "hash", "find_values", "check", "measure", "manifest", "list_schema"]
     model: str
     relation: Relation | None = None
     permitted: PermittedOutput | None = None
@@ -72,6 +73,7 @@ class TableResponse:
         problem: How the rows violate the permit, or why they can't prove it.
         unchecked: What the check left out.
         backups: The backups in the table's schema and in its backup schema.
+        tables: For `list_schema`, the columns of each table and view.
     """
 
     relation: Relation | None = None
@@ -86,3 +88,4 @@ class TableResponse:
     content: ModelResult | None = None
     manifest: dict[str, Any] | None = None
     backups: list[Backup] = field(default_factory=list[Backup])
+    tables: dict[str, list[str]] = field(default_factory=dict[str, list[str]])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import product
 from typing import Any, TypeAlias
 
 import msgspec
@@ -42,6 +43,7 @@ class LiveTable:
 
     def __init__(self, send: RequestSender, asset: ModelAsset, relation: Relation | None) -> None:
         self._send, self._request = send, TableRequest("describe", asset.id, relation)
+        self.asset = asset
         self._responses: dict[bytes, TableResponse] = {}
         self.description = send(self._request)
         self.relation = self.description.relation or relation or get_manifest_relation(asset, "")
@@ -58,6 +60,10 @@ class LiveTable:
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         return self._query(replace(self._request, action="find_values", columns=list(names))).columns
+
+    def list_schema(self) -> TableResponse:
+        """List the tables and views in this table's schema, even if the table itself no longer exists."""
+        return self._send(replace(self._request, action="list_schema"))
 
     def check(self, permitted: PermittedOutput, *, should_measure: bool = False) -> TableResponse:
         """Raise `UnwritableError` unless all rows prove a permit, including its PII scan."""
@@ -88,7 +94,14 @@ def get_manifest_relation(asset: ModelAsset, warehouse: str) -> Relation:
 class LiveTables:
     """The tables of a project's dbt models. `connect` returns the dbt process for an asset name and a target."""
 
-    def __init__(self, models: Iterable[ModelAsset], connect: Callable[[str, str], RequestSender]) -> None:
+    def __init__(
+        self,
+        models: Iterable[ModelAsset],
+        connect: Callable[[str, str], RequestSender],
+        *,
+        can_connect_without_models: bool = False,
+    ) -> None:
+        self._fallback_names = [""] if can_connect_without_models else []
         self.models, self._connect = {model.name: model for model in models}, connect
         self._tables: dict[tuple[str, str, str], LiveTable] = {}
 
@@ -98,6 +111,18 @@ class LiveTables:
             table = self._tables[key] = LiveTable(self._connect(asset.name, target), asset, relation)
             self._tables.setdefault((asset.name, target, table.relation.key), table)
         return self._tables[key]
+
+    def find_table(self, name: str, model: str, relation: Relation) -> LiveTable | None:
+        """Open a relation whose model may be gone, with any connection that reaches it. Return `None` without dbt."""
+        # Models of one package share their dbt project.
+        by_package = {each.node.get("package_name"): each.name for each in self.models.values()}
+        names = [name] if name in self.models else list(by_package.values()) or self._fallback_names
+        table = None
+        for target, each in product(dict.fromkeys(("", relation.target)), names):
+            table = self.open_table(ModelAsset(each, {"unique_id": model}), relation, target)
+            if table.description.is_missing or not table.description.error:
+                break
+        return table
 
     def find_target(self, asset: ModelAsset, built: Relation | None) -> str:
         """Return the target of the latest build if the project seems to pass it to `dbt.cli`, or else `""`.

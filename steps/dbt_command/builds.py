@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
@@ -11,6 +12,7 @@ from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.steps.dbt.file_writes import warn_about_dbt_writes
 from comity.steps.dbt.governed_models import PermitEnforcer
+from comity.steps.dbt.hook_effects import report_hook_effects, watch_hooks
 from comity.steps.dbt.internals import (
     check_parsed_manifest,
     disable_continue_on_error,
@@ -60,6 +62,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     enforcer.load_manifest(task.manifest)
     disable_continue_on_error(task.manifest, task.relations)
     install_enforcement_hooks(enforcer)
+    watch_hooks(models.plan, partial(report_hook_effects, step, models.plan))
 
 
 def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:

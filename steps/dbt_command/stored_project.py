@@ -17,7 +17,8 @@ from comity.node.client.version_responses import AdoptionReport, InspectionRepor
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
-from comity.steps.dbt.live_tables import LiveTables, ModelAsset
+from comity.steps.dbt.inspection_messages import TableResponse
+from comity.steps.dbt.live_tables import LiveTables, ModelAsset, RequestSender
 from comity.steps.dbt_command.parsing import parse_project
 from comity.steps.dbt_command.project import build_annotations
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
@@ -45,9 +46,25 @@ class _StoredDbtProject(StoredProject):
     def __init__(self, options: SelectionOptions, stack: ExitStack) -> None:
         self._project, process = parse_project(Path(options.dbt), options.dbt_options, stack)
         models = (ModelAsset(name, self._project.get_node(name)) for name in self._project.models)
+        self._stack = stack
+        self._senders: dict[str, RequestSender] = {"": process.send}
         super().__init__(
-            options, self._project.parents, LiveTables(models, lambda _name, _target: process.send)
+            options, self._project.parents, LiveTables(models, self._connect, can_connect_without_models=True)
         )
+
+    def _connect(self, _name: str, target: str) -> RequestSender:
+        """Return the dbt process for a target, unless the user has chosen one."""
+        options = self.options.dbt_options
+        if any(option.startswith("--target=") for option in options):
+            return self._senders[""]
+        if target not in self._senders:
+            try:
+                _, process = parse_project(self._project.root, [*options, f"--target={target}"], self._stack)
+                self._senders[target] = process.send
+            except ConfigError as exc:
+                failure = TableResponse(error=str(exc))
+                self._senders[target] = lambda _: failure
+        return self._senders[target]
 
     def measure_code(self) -> CodeMeasurement:
         return measure_code(self._project.root)

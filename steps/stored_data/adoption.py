@@ -66,10 +66,14 @@ class _Adoption:
     outcomes: set[StepOutcome] = field(default_factory=set[StepOutcome])
     violations: list[InspectionResult] = field(default_factory=list[InspectionResult])
     """The partitions whose rows violate their permit, which the node displays as it would after an inspection."""
+    not_adoptable: set[str] = field(default_factory=set[str])
 
     def skip(self, selected: SelectedPartition, reason: str, *, kind: str = "") -> None:
         """Add a partition to the report as skipped. An asset gets one entry for each `kind`, with the first reason."""
         self.skipped.setdefault((selected.asset, kind), []).append(reason)
+        has_data = selected.asset.has_location or selected.problem or selected.stored.columns
+        if has_data and not (selected.record.excluded or selected.is_missing):
+            self.not_adoptable.add(selected.asset.name)
 
     def list_stored_partitions(self, governed: GovernedAssets | None) -> list[SelectedPartition]:
         """List the selected partitions that have data, except those of assets in audit mode."""
@@ -324,6 +328,8 @@ class _Adoption:
         adopted = {entry["asset"] for entry in report["adopted"]}
         if derived := [name for name in report.pop("downstream_of_classified", []) if name in adopted]:
             report["downstream_of_classified"] = derived
+        if names := self.not_adoptable.union(violation.asset for violation in self.violations):
+            report["not_adoptable"] = sorted(names)
         if len(outcomes) == 1:
             report["outcome"] = outcomes.pop()
         elif outcomes:

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from comity.node.client import PermittedOutput
-from comity.node.client.adoption_schemas import LatestRecord
+from comity.node.client.adoption_schemas import HookWrite, LatestRecord
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import StoredDataClient, fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName, Relation
+from comity.protocol.bodies.engine_media_types import VIEW_SUFFIX
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.inspection_messages import Backup
 from comity.steps.dbt.live_tables import LiveTable, LiveTables, ModelAsset
@@ -29,6 +30,8 @@ class DbtPartition(StoredPartition):
         table: The table that is compared with the record.
         other: The table of the project's current dbt target, if the record describes another one. It may be `table`.
         deferred_digest: The record's digest, until `table` has been hashed for comparison with it.
+        hook_writes: What the node knows about tables that only hooks have changed since their records.
+        accepted_tables: The tables whose content is explained by `hook_writes`.
     """
 
     asset: ModelAsset
@@ -38,6 +41,8 @@ class DbtPartition(StoredPartition):
     other: LiveTable | None = None
     deferred_digest: str = ""
     unchecked: list[str] = field(default_factory=list[str])
+    hook_writes: Sequence[HookWrite] = ()
+    accepted_tables: list[LiveTable] = field(default_factory=list[LiveTable])
 
     @property
     def columns(self) -> Sequence[str]:
@@ -53,6 +58,25 @@ class DbtPartition(StoredPartition):
         others = self.other.description.backups if self.other else ()
         return [*backups, *(backup for backup in others if backup not in backups)]
 
+    @property
+    def relation_keys(self) -> Sequence[str]:
+        return [table.relation.key for table in (self.table, self.other) if table]
+
+    def accept_hook_writes(self, record: LatestRecord) -> bool:
+        digests = {self.table: record.digest}
+        if (
+            self.other
+            and self.recorded
+            and (earlier := self.recorded.find_earlier_build(self.other.relation))
+        ):
+            digests[self.other] = earlier.digest
+        for table, recorded in digests.items():
+            for write in self.hook_writes:
+                is_for_record = (write.relation.key, write.before) == (table.relation.key, recorded)
+                if is_for_record and table.content.digest == write.after != recorded:
+                    self.accepted_tables.append(table)
+        return self.table in self.accepted_tables or (bool(self.accepted_tables) and self.matches(record))
+
     def explain_other_table(self) -> str:
         if self.other is None or self.recorded is None:
             return ""
@@ -60,6 +84,8 @@ class DbtPartition(StoredPartition):
         difference = describe_other_relation(self.recorded, self.other.relation)
         if earlier is None or not earlier.is_equivalent:
             return f"{difference} The second table has no equivalent record."
+        if self.other in self.accepted_tables:
+            return ""
         is_changed = (
             earlier.digest and self.other.description.is_table and self.other.content.digest != earlier.digest
         )
@@ -157,7 +183,8 @@ class StoredDbtModels:
     """Opens the partitions of a project's dbt models."""
 
     def __init__(self, tables: LiveTables) -> None:
-        self._tables = tables
+        self.tables = tables
+        self.hook_writes: Sequence[HookWrite] = ()
         self.assets, self._rules = tables.models, RelationRules(RelationsResponse())
         self._recorded: dict[PartitionName, InputRelation] = {}
 
@@ -171,6 +198,17 @@ class StoredDbtModels:
             self._rules = RelationRules(known, self.assets)
             self._recorded = {PartitionName(each.asset, each.partition): each for each in known.inputs}
 
+    def open_export(self, table: LiveTable, record: LatestRecord) -> StoredPartition:
+        """Open an export's table for comparison with the record of its last build, whatever became of its model."""
+        stored = DbtPartition(
+            asset=table.asset, table=table, rules=self._rules, deferred_digest=record.digest
+        )
+        stored.hash_if_deferred()
+        # Without a model, only the record shows that a view has replaced a table.
+        if record.digest and VIEW_SUFFIX not in record.media_type:
+            stored.content = table.content
+        return stored
+
     def open_partition(
         self, name: str, partition: str, record: LatestRecord, *, is_inspection: bool
     ) -> StoredPartition:
@@ -178,9 +216,9 @@ class StoredDbtModels:
         asset = self.assets[name]
         recorded = self._recorded.get(PartitionName(asset.name, partition))
         built = recorded.relation if recorded else None
-        target = self._tables.find_target(asset, built)
+        target = self.tables.find_target(asset, built)
         tables = [
-            self._tables.open_table(asset, each, target) for each in (None, built if is_inspection else None)
+            self.tables.open_table(asset, each, target) for each in (None, built if is_inspection else None)
         ]
         own, readable = tables[0], [table for table in tables if not table.description.error]
         if own.description.error and not own.description.is_missing:
@@ -201,6 +239,7 @@ class StoredDbtModels:
         if recorded is not None and own in readable and recorded.is_elsewhere(own.relation):
             stored.other = own
         if is_inspection:
+            stored.hook_writes = self.hook_writes
             # When a table is renamed, its older partitions keep the records that name the old table.
             expected = [own] if partition else tables
             stored.unreadable_reason = _explain_dropped_table(expected, recorded) if recorded else ""

@@ -20,12 +20,18 @@ from comity.node.client.stored_data_schemas import (
     InspectionStatus,
     PartitionName,
 )
-from comity.node.client.version_responses import InspectedAsset, InspectionReport, SkippedAsset
+from comity.node.client.version_responses import (
+    InspectedAsset,
+    InspectionReport,
+    SkippedAsset,
+    UnrecordedTable,
+)
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.inspection_messages import Backup
 from comity.steps.enforcement.existing_data import check_provable_obligations, describe_unchecked_obligations
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.stored_data.export_tables import ExportTables
 from comity.steps.stored_data.predicted_permits import PermitPrediction
 from comity.steps.stored_data.project import (
     PARTNER_REASON,
@@ -48,6 +54,9 @@ _NO_LOCATION: Final = (
 _NO_TABLE: Final = (
     "no record describes its content, and Comity finds no table. If it stores one, specify its location in"
     " `comity/data` metadata"
+)
+_HOOK_REASON: Final = (
+    "dbt hooks wrote to the table after its record. It matches the unsigned hash from after those hooks."
 )
 _SEVERITY: Final = list(INSPECTION_LABELS)
 
@@ -88,6 +97,8 @@ class _Inspection:
                 if selected in with_backups:
                     result = _add_backups(result, selected.stored.backups)
                 self.results[selected] = result
+                if selected.export is not None and not selected.export.is_latest:
+                    continue
                 # Another target's table can add a finding, but must not clear one about the recorded table.
                 if not selected.stored.is_record_out_of_reach or result.status in ("changed", "violates"):
                     results[selected.name] = selected
@@ -113,16 +124,22 @@ class _Inspection:
         # An asset for which no permit can be predicted may be an export too.
         return set(candidates) - internal
 
-    def build_report(self, left_out: list[SkippedAsset]) -> InspectionReport:
+    def build_report(
+        self, left_out: list[SkippedAsset], unrecorded: list[UnrecordedTable]
+    ) -> InspectionReport:
         by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)
         for selected, result in self.results.items():
-            by_asset[selected.asset].append(result)
+            by_asset[selected.asset].append(_add_table_name(result, selected))
         left_out += [
             SkippedAsset(asset=asset.display_name, partitions=0, why=reason)
             for asset, reason in self.skipped.items()
             if asset not in by_asset or asset in self.being_written
         ]
-        return InspectionReport(assets=[_summarize(*entry) for entry in by_asset.items()], left_out=left_out)
+        return InspectionReport(
+            assets=[_summarize(*entry) for entry in by_asset.items()],
+            left_out=left_out,
+            unrecorded_tables=unrecorded,
+        )
 
 
 def inspect_project(project: StoredProject, say: Callable[[str], None]) -> InspectionReport:
@@ -132,9 +149,21 @@ def inspect_project(project: StoredProject, say: Callable[[str], None]) -> Inspe
         `ComityError`: if an asset doesn't exist, or the node doesn't respond.
     """
     inspection, left_out = _Inspection(project), list[SkippedAsset]()
-    for batch in project.iter_batches(project.select_assets(left_out), say, is_inspection=True):
+    exports = ExportTables(project, left_out)
+    for batch in project.iter_batches(exports.assets, say, is_inspection=True):
         inspection.inspect_batch(batch)
-    return inspection.build_report(left_out)
+        exports.mark_inspected(batch)
+    # A batch can contain each partition only once.
+    for selected in exports.iter_remaining_tables():
+        inspection.inspect_batch([selected])
+    return inspection.build_report(left_out, exports.list_unrecorded_tables())
+
+
+def _add_table_name(result: InspectionResult, selected: SelectedPartition) -> InspectionResult:
+    if selected.export is None:
+        return result
+    location = f"An earlier build is still in {selected.export.relation.describe()}."
+    return replace(result, reason=f"{location} {result.reason}".strip())
 
 
 def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction) -> InspectionResult:
@@ -200,8 +229,11 @@ def _compare_and_check(
     selected: SelectedPartition, permitted: PermittedOutput | None, result: InspectionResult
 ) -> InspectionResult:
     stored, record = selected.stored, selected.record
+    is_hook_write = False
     if permitted is not None and (permitted.export is not None or is_withholding_data(permitted)):
         stored.hash_if_deferred()
+    elif permitted is not None and not record.restrictions:
+        is_hook_write = stored.accept_hook_writes(record) and not any(stored.list_column_changes(record))
     unchecked = list(result.unchecked)
     if stored.content.seal:
         unchecked.append("sealed data, of which only the header was compared")
@@ -219,7 +251,7 @@ def _compare_and_check(
             if exc.cause.code != NOT_ENFORCEABLE:
                 return replace(selected.describe_violation(exc, permitted), unchecked=result.unchecked)
             unchecked.append(f"the current policy ({exc.problem})")
-    status, reason = _compare_with_record(selected)
+    status, reason = _compare_with_record(selected, is_hook_write=is_hook_write)
     if status not in FAILED_INSPECTIONS and (lists := _list_unapplied_filters(record, permitted)):
         reason = f"It was recorded without {lists[0]}, which the current policy requires."
         return replace(result, status="violates", reason=reason)
@@ -238,7 +270,7 @@ def _list_unapplied_filters(record: LatestRecord, permitted: PermittedOutput | N
     )
 
 
-def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus, str]:
+def _compare_with_record(selected: SelectedPartition, *, is_hook_write: bool) -> tuple[InspectionStatus, str]:
     stored, record = selected.stored, selected.record
     if not record.actuation:
         return "changed", "The stored data has no record."
@@ -246,6 +278,8 @@ def _compare_with_record(selected: SelectedPartition) -> tuple[InspectionStatus,
         return "changed", difference
     if stored.unreadable_reason:
         return "unreadable", stored.unreadable_reason
+    if is_hook_write:
+        return "matches", _HOOK_REASON
     if stored.matches(record):
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
@@ -273,16 +307,19 @@ def _describe_column_changes(added: Sequence[str], removed: Sequence[str]) -> st
 
 def _summarize(asset: SelectedAsset, results: Sequence[InspectionResult]) -> InspectedAsset:
     worst = max(results, key=lambda result: _SEVERITY.index(result.status))
-    failed = [
-        result.partition for result in results if result.partition and result.status in FAILED_INSPECTIONS
-    ]
+    failures = [result for result in results if result.status in FAILED_INSPECTIONS]
+    failed = list(dict.fromkeys(result.partition for result in failures if result.partition))
     others = [partition for partition in failed if partition != worst.partition]
     reason = f"Partition {worst.partition}: {worst.reason}" if failed else worst.reason
+    # An export can have several tables.
+    for result in results:
+        if result.partition == worst.partition and result.reason not in reason:
+            reason = f"{reason} {result.reason}".strip()
     return InspectedAsset(
         asset=asset.display_name,
         status=worst.status,
         reason=reason + (f" These partitions failed too: {format_truncated_list(others)}." if others else ""),
-        partitions=len(results),
+        partitions=len({result.partition for result in results}),
         failed_partitions=failed,
         unchecked=list(dict.fromkeys(item for result in results for item in result.unchecked)),
     )

@@ -71,6 +71,16 @@ class StoredPartition:
         """The backups of withheld data that belong to the table's schema."""
         return ()
 
+    @property
+    def relation_keys(self) -> Sequence[str]:
+        """The keys of the dbt relations that an inspection of this partition covers."""
+        return ()
+
+    def accept_hook_writes(self, record: LatestRecord) -> bool:
+        """Let the hashes from after dbt's hooks stand in for the recorded ones, and return whether any of them does."""
+        del record
+        return False
+
     def explain_other_table(self) -> str:
         """Explain why no record describes that other table, or return an empty string if an earlier one does."""
         return ""

@@ -22,7 +22,7 @@ from comity.node.client import (
     PermittedOutput,
     StepRequest,
 )
-from comity.node.client.adoption_schemas import InspectionResult, LatestRecord
+from comity.node.client.adoption_schemas import InspectionResult, LatestRecord, RememberedExport
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
@@ -98,6 +98,7 @@ class SelectedPartition:
     Attributes:
         problem: Why the data couldn't be read, or an empty string.
         is_missing: Whether that is because nothing is stored.
+        export: The table that is inspected, if it was found through the node and not through the project.
     """
 
     asset: SelectedAsset
@@ -106,6 +107,7 @@ class SelectedPartition:
     stored: StoredPartition = field(default_factory=StoredPartition)
     problem: str = ""
     is_missing: bool = False
+    export: RememberedExport | None = None
 
     @property
     def name(self) -> PartitionName:

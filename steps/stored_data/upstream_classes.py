@@ -82,7 +82,7 @@ def _trace_upstream_classes(
     """
     passed_on: dict[str, _ClassesByColumn] = {}
     result: dict[str, UpstreamClasses] = {}
-    for key in _list_with_ancestors(project, [key for key in columns if project.parents[key]]):
+    for key in list_with_ancestors(project, [key for key in columns if project.parents.get(key)]):
         annotations, is_traced_from_sql = project.read_column_lineage(key)
         known, notes = set(columns.get(key, ())), {note.name: note for note in annotations}
         declared = set(notes)
@@ -120,7 +120,7 @@ def _trace_upstream_classes(
     return result
 
 
-def _list_with_ancestors(project: StoredProject, keys: Iterable[str]) -> list[str]:
+def list_with_ancestors(project: StoredProject, keys: Iterable[str]) -> list[str]:
     """List assets and this organization's assets upstream of them, with sources before their readers."""
     found, pending = dict[str, list[str]](), list(keys)
     while pending:

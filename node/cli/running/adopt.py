@@ -23,6 +23,7 @@ from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,
+    declare_flag,
     declare_number_option,
 )
 from comity.node.cli.terminal.output import Console, print_output, print_table
@@ -56,6 +57,13 @@ def adopt(
     wait: Annotated[
         int, declare_number_option(0, 3_600, "Maximum time to wait for the decision.", metavar="SECONDS")
     ] = 60,
+    fail_on_skip: Annotated[
+        bool,
+        declare_flag(
+            "--fail-on-skip",
+            "Exit with 1 if a governed asset's data can't be adopted, as when an export violates the policy.",
+        ),
+    ] = False,
 ) -> None:
     """Register existing data in the lineage so that governed steps can read it.
 
@@ -83,7 +91,7 @@ def adopt(
     print_output(report, at.as_json, lambda out: _print_adoption_report(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
-    if report["outcome"] == "refuse":
+    if report["outcome"] == "refuse" or (fail_on_skip and report.get("not_adoptable")):
         raise typer.Exit(NEGATIVE)
 
 

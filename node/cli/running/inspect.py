@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -19,8 +19,9 @@ from comity.node.cli.running.stored_projects import (
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.options import CommonOptions
+from comity.node.cli.terminal.options import CommonOptions, declare_flag
 from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS
 from comity.node.messages.escaping import escape_inline, quote_for_shell
 
@@ -42,6 +43,13 @@ def inspect(
     target: TargetOption = "",
     variables: VarsOption = "",
     purpose: PurposeOption = "",
+    fail_on_unrecorded: Annotated[
+        bool,
+        declare_flag(
+            "--fail-on-unrecorded",
+            "Also exit with 1 if a dbt export's schema has an unrecorded table or view with personal columns.",
+        ),
+    ] = False,
 ) -> None:
     """Check that stored data still matches its records and complies with the current policy.
 
@@ -72,7 +80,8 @@ def inspect(
     options = "".join(f" --{name} {quote_for_shell(str(value))}" for name, value in given.items() if value)
     rebuild = "rebuild it with `comity dbt build`" if project.get("dbt") else "materialize it again"
     print_output(report, at.as_json, lambda out: _print_inspection_report(out, report, options, rebuild))
-    if any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"]):
+    has_failed = any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"])
+    if has_failed or (fail_on_unrecorded and report["unrecorded_tables"]):
         raise typer.Exit(NEGATIVE)
 
 
@@ -93,6 +102,13 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
     ]
     rows += [(escape_inline(entry["asset"]), 0, "skipped", entry["why"]) for entry in report["left_out"]]
     print_table(out, ("asset", "versions", "result", ""), rows, "Nothing was inspected.")
+    for table in report["unrecorded_tables"]:
+        out.print(
+            escape_inline(
+                f"Warning: {table['table']} is in an export's schema, has no record, and has classified columns"
+                f" ({format_truncated_list(table['columns'])}). Drop it, or move it to a private schema."
+            )
+        )
     statuses = {entry["status"] for entry in report["assets"]}
     if "violates" in statuses:
         out.print(

@@ -49,7 +49,7 @@ ENTRIES_MAX: Final = 20
 def require_valid_request(request: InspectionsRequest) -> None:
     """Refuse a request with `form_invalid` if it has too many results, or a malformed environment, partition, or ID."""
     problem = ""
-    if len(request.results) > PARTITIONS_PER_REQUEST_MAX:
+    if max(len(request.results), len(request.hook_writes)) > PARTITIONS_PER_REQUEST_MAX:
         problem = f"A request can contain at most {PARTITIONS_PER_REQUEST_MAX} results."
     elif request.realm and not matches_type(request.realm, Realm):
         problem = "The environment must be `production` or `preview/NAME`."
@@ -60,6 +60,8 @@ def require_valid_request(request: InspectionsRequest) -> None:
     for result in request.results:
         if result.actuation:
             parse_hex_id(result.actuation, "actuation")
+    for write in request.hook_writes:
+        parse_hex_id(write.after, "digest")
 
 
 def remember_failed_starts(core: CoalitionCore, intent: bytes) -> None:

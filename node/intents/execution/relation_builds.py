@@ -42,6 +42,7 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
                 build,
                 relation=relation,
                 other_relations=[],
+                hook_digests=[],
                 definition=build.definition if is_measured else "",
             )
             previous = state.find(RelationRow, realm, relation.key) if state.is_available else None

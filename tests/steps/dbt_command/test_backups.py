@@ -7,6 +7,7 @@ import psycopg2
 import pytest
 
 from dbt_projects import GovernedRun, write_project
+from dbt_shop import select
 from permits import build_permitted_output
 from postgresql_server import run_postgresql
 
@@ -143,6 +144,27 @@ def test_readable_backups_fail_the_inspection_of_an_export(shop, postgresql):
         assert table in assets["repeat_buyers"]["reason"]
         query(f"revoke all on {table} from vendor")
     assert query(f"table {old}") == [("secret",)]
+
+
+def test_build_reports_the_effects_of_its_hooks_on_postgresql(shop, postgresql):
+    target, query = postgresql
+    (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "t", "outputs": {"t": target}}}))
+    query(
+        "set role builder; create schema comity_main_withheld;"
+        "create table comity_main_withheld.feed__comity_withheld as select 'secret' as name"
+    )
+    lock = "lock table main.locked; insert into main.locked values (2)"
+    shop.write(run_log="select 1 as n", locked="select 1 as n", report=select("locked", post_hook=lock))
+    hooks = [
+        "insert into main.run_log values (2)",
+        "grant select on all tables in schema comity_main_withheld to vendor",
+    ]
+    with (shop.folder / "dbt_project.yml").open("a") as file:
+        file.write(f"on-run-end: {json.dumps(hooks)}\n")
+    shop.start()
+    assert "readable by vendor" in shop.dbt("build").expect(0).output
+    assert query("table main.run_log") == [(1,), (2,)]
+    assert inspect_assets(shop, 1)["run_log"]["status"] == "matches"
 
 
 def test_duckdb_backup_is_reported_without_failing(shop):

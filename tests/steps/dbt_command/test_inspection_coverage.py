@@ -1,0 +1,95 @@
+"""Tests `comity inspect` on tables that hooks write, on former export tables, and on unrecorded tables."""
+
+import json
+
+import pytest
+
+from dbt_shop import MASKED, select
+from study_coalitions import build_policy_toml
+
+pytestmark = pytest.mark.slow
+
+CLASSES = '[column_classes]\npersonal = ["*email"]\n'
+
+
+def inspect(shop, status, selection="*", *options):
+    report = shop.node.comity("inspect", selection, "--dbt", shop.folder, *options, status=status)
+    return {entry["asset"]: entry for entry in report["assets"]}, report
+
+
+def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
+    shop.start()
+    shop.write(
+        run_log="select 1 as n",
+        audit="select 1 as n",
+        tampered="select 1 as n",
+        report=select("audit", post_hook="insert into {{ 'au' ~ 'dit' }} values (2)"),
+    )
+    hooks = [
+        "insert into {{ ref('run_log') }} values (2)",
+        "insert into main.tampered values (2)",
+        "insert into repeat_buyers from repeat_buyers",
+    ]
+    with (shop.folder / "dbt_project.yml").open("a") as file:
+        file.write(f"on-run-end: {json.dumps(hooks)}\n")
+    shop.dbt("build").expect(0)
+    shop.query("insert into tampered values (3)")
+    shop.dbt("run", "-s", "report").expect(0)
+
+    assets, _ = inspect(shop, 1)
+    assert {name for name, entry in assets.items() if entry["status"] != "matches"} == {
+        "tampered",
+        "repeat_buyers",
+    }
+    assert (bool(assets["run_log"]["reason"]), bool(assets["report"]["reason"])) == (True, False)
+    assert shop.query("from run_log") == [(1,), (2,), (2,)]
+
+    shop.query("insert into audit values (3)")
+    policy = {"*/run_log": 'outgoing\nkeep = ["n"]', "*/repeat_buyers": MASKED, "*/**": "internal"}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(policy), "")
+    statuses = shop.inspect(1)
+    assert (statuses["audit"], statuses["run_log"]) == ("changed", "changed")
+
+
+def test_former_export_tables_are_inspected_until_they_are_dropped(shop):
+    exports = {"*/repeat_buyers": MASKED, "*/feed": MASKED, "*/history": 'outgoing\nkeep = ["id", "region"]'}
+    shop.start(policy=build_policy_toml(exports | {"*/**": "internal"}, more=CLASSES))
+    shop.write(feed=select("customers"))
+    snapshot = select("customers", unique_key="id", strategy="check", check_cols=["region"])
+    shop.write("snapshots", history=f"{{% snapshot history %}} {snapshot} {{% endsnapshot %}}")
+    shop.dbt("build", "--target", "dev", "-s", "+repeat_buyers").expect(0)
+    shop.dbt("build").expect(0)
+    shop.write(repeat_buyers=select("customers", alias="buyers"))
+    (shop.folder / "models/feed.sql").unlink()
+    (shop.folder / "snapshots/history.sql").unlink()
+    shop.dbt("build").expect(0)
+    shop.query(
+        "create view copy as select 1 as id, 'a' as work_email; create table regions as select 1 as id"
+    )
+
+    assets, report = inspect(shop, 0)
+    assert assets.keys() == {"customers", "feed", "history", "repeat_buyers"}
+    assert report["unrecorded_tables"] == [{"table": "shop.main.copy", "columns": ["work_email"]}]
+    inspect(shop, 1, "feed", "--fail-on-unrecorded")
+
+    shop.query("update feed set email = 'a@example.org'; delete from repeat_buyers; delete from history")
+    assert shop.inspect(1) == {
+        "customers": "matches",
+        "feed": "violates",
+        "history": "changed",
+        "repeat_buyers": "changed",
+    }
+
+    shop.query("drop table feed; drop table repeat_buyers; drop table history")
+    shop.query("update repeat_buyers set email = 'a@example.org'", "dev")
+    assert shop.inspect(1) == {"customers": "matches", "repeat_buyers": "violates"}
+
+
+def test_adoption_fails_on_a_violating_export_only_on_request(shop):
+    shop.start()
+    shop.query("create table repeat_buyers as select 1 as id, 'a@example.org' as email")
+    options = ("*", "--dbt", shop.folder)
+    assert shop.node.comity("adopt", *options)["not_adoptable"] == ["repeat_buyers"]
+    shop.node.comity("adopt", *options, "--fail-on-skip", status=1)
+    shop.query("alter table repeat_buyers drop column email")
+    shop.node.comity("adopt", *options, "--fail-on-skip")
