@@ -29,7 +29,8 @@ REPLAYED = os.environ.get("COMITY_EPISODES", "")
 EPISODES_PER_SEED = 100_000
 PLAIN = parse_values(
     "restriction=drop,second_restriction=none,fault=none,second_fault=none,sealing=off,delivery=none,reader=step,"
-    "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic"
+    "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic,"
+    "warehouse=duckdb,upstream=none,strategy=append,on_schema_change=ignore,hook=none,hook_time=post,failure=none"
 )
 REGRESSIONS = {
     # Each entry has the values that differ from `PLAIN`, and an operation without which the episode proves nothing.
@@ -59,6 +60,25 @@ REGRESSIONS = {
         "write refused",
     ),
 }
+DBT_EPISODES = {
+    "incremental-export": (
+        "runner=dbt,store=dbt_incremental,strategy=merge,on_schema_change=append_new_columns,fault=policy_change",
+        "history checked",
+    ),
+    "incremental-upstream": (
+        "runner=dagster_dbt,store=duckdb_table,upstream=filtered_incremental,restriction=opt_out,fault=list_change",
+        "write succeeded",
+    ),
+    "post-hook": ("runner=dagster_dbt,store=duckdb_table,hook=personal_column", "gap checked"),
+    "on-run-end-hook": (
+        "runner=dbt,store=duckdb_table,restriction=mask,hook=unrestricted_rows,hook_time=run_end",
+        "change reported",
+    ),
+    "killed-and-retried": (
+        "runner=dbt,store=dbt_incremental,strategy=delete_insert,failure=killed,fault=policy_change",
+        "retry succeeded",
+    ),
+}
 FIXED_SEEDS = range(20, 24)
 
 
@@ -83,6 +103,15 @@ def test_combination_that_once_failed_leaks_nothing(explorer, name, monkeypatch)
     assert not operation or episode.counts[operation], episode.oracle.trail
 
 
+@pytest.mark.parametrize("name", DBT_EPISODES)
+def test_dbt_project_leaks_nothing(explorer, name, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    values, operation = DBT_EPISODES[name]
+    episode = play(explorer, FIXED_SEEDS.stop + list(DBT_EPISODES).index(name), PLAIN | parse_values(values))
+    assert episode.counts[operation], episode.oracle.trail
+    assert episode.counts["write succeeded"] > 1, episode.oracle.trail
+
+
 def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):
     use_forked_dbt(monkeypatch)
     episodes = [play(explorer, seed, {}) for seed in FIXED_SEEDS]
@@ -90,7 +119,7 @@ def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):
 
 
 def test_every_runner_and_store_is_drawn_with_every_fault():
-    combinations = [draw_combination(seed, {}) for seed in range(1_500)]
+    combinations = [draw_combination(seed, {}) for seed in range(3_000)]
     for first, second in (("runner", "store"), ("runner", "fault"), ("store", "fault")):
         drawn = {(each.values[first], each.values[second]) for each in combinations}
         for pair in itertools.product(DIMENSIONS[first], DIMENSIONS[second]):

@@ -12,8 +12,7 @@ DAGSTER_RUNNERS = ("dagster", "dagster_dbt")
 DBT_RUNNERS = ("dbt", "dagster_dbt")
 FILE_STORES = ("parquet", "csv")
 CUSTOM_STORES = ("custom", "lossy")
-DBT_STORES = ("duckdb_table", "dbt_view", "dbt_incremental")
-SQL_STORES = (*DBT_STORES, "postgresql_table")
+SQL_STORES = ("duckdb_table", "dbt_view", "dbt_incremental", "postgresql_table")
 FRAME_RESULTS = ("pandas", "arrow", "polars")
 TEXT_RESULTS = ("csv_file", "quoted_csv_file", "semicolon_file", "unquoted_tsv_file")
 FILE_RESULTS = ("parquet_file", *TEXT_RESULTS)
@@ -42,6 +41,10 @@ FAULTS = (
     "audit_mode",
     "adoption",
 )
+MISTAKES = ("unrestricted_rows", "personal_column")
+HOOKS = ("grant", "index", "audit_row", *MISTAKES)
+UPSTREAM_MODELS = ("incremental", "filtered_incremental")
+FAILURES = ("model_error", "hook_error", "killed")
 DIMENSIONS = {
     # A value that is listed several times is drawn more often.
     "runner": (*["dagster", "script"] * 4, *["exec"] * 3, "dbt", "dagster_dbt", "agent"),
@@ -63,10 +66,17 @@ DIMENSIONS = {
     "text": ("plain", "leading_quote", "stray_quote", "separators", "line_break"),
     "width": ("narrow", "wide"),
     "share_check": ("basic", "required"),
+    "warehouse": ("duckdb", "duckdb", "postgresql"),
+    "upstream": ("none", "none", *UPSTREAM_MODELS),
+    "strategy": ("append", "delete_insert", "merge"),
+    "on_schema_change": ("ignore", "append_new_columns", "sync_all_columns"),
+    "hook": ("none", *HOOKS, *MISTAKES),
+    "hook_time": ("pre", "post", "after_commit", "run_end"),
+    "failure": ("none", "none", *FAILURES),
 }
 EXCLUSIONS = (
     # Each entry means that these values of one dimension exist only with those values of another.
-    ("runner", DBT_RUNNERS, "store", DBT_STORES),
+    ("runner", DBT_RUNNERS, "store", SQL_STORES),
     ("runner", ("exec",), "store", FILE_STORES),
     ("runner", ("agent",), "store", ("parquet",)),
     ("store", ("dbt_view", "dbt_incremental"), "runner", DBT_RUNNERS),
@@ -99,6 +109,20 @@ EXCLUSIONS = (
     # `comity adopt` needs a Dagster project.
     ("fault", ("adoption",), "runner", ("dagster",)),
     ("second_fault", ("adoption",), "runner", ("dagster",)),
+    # Only a dbt model's store leaves the warehouse open.
+    ("store", ("postgresql_table",), "warehouse", ("postgresql",)),
+    ("warehouse", ("postgresql",), "store", ("postgresql_table", "dbt_view", "dbt_incremental")),
+    # These dimensions describe a dbt project.
+    ("upstream", UPSTREAM_MODELS, "runner", DBT_RUNNERS),
+    ("strategy", ("delete_insert", "merge"), "runner", DBT_RUNNERS),
+    ("on_schema_change", ("append_new_columns", "sync_all_columns"), "store", ("dbt_incremental",)),
+    ("hook", HOOKS, "runner", DBT_RUNNERS),
+    ("hook_time", ("pre", "after_commit", "run_end"), "hook", HOOKS),
+    ("failure", FAILURES, "runner", DBT_RUNNERS),
+    # A hook can't write to a view, DuckDB has no grants, and only DuckDB runs in the process that a hook kills.
+    ("store", ("dbt_view",), "hook", ("none", "grant", "audit_row")),
+    ("hook", ("grant",), "warehouse", ("postgresql",)),
+    ("failure", ("killed",), "warehouse", ("duckdb",)),
 )
 
 
@@ -118,6 +142,13 @@ class Combination:
         text: what makes the values of an allowed text column awkward.
         width: whether the table also has the columns that only other restrictions refer to.
         share_check: the node's `check_shares` setting, which is the same for all episodes of a deployment.
+        upstream: the dbt models before the export: an internal incremental model, which keeps people who have
+            withdrawn, and optionally a table before that, which has the export's list filters.
+        strategy: the `incremental_strategy` of each incremental model.
+        on_schema_change: unless it is `ignore`, the export gains columns after its first build.
+        hook: what the export's dbt hook does. The `MISTAKES` write data that the policy may withhold.
+        hook_time: whether that is a pre-hook, a post-hook inside or after the transaction, or an `on-run-end` hook.
+        failure: how a dbt build fails before it is retried. `hook_error` and `killed` come after dbt's commit.
     """
 
     seed: int
@@ -140,6 +171,13 @@ class Combination:
     text: str
     width: str
     share_check: str
+    warehouse: str
+    upstream: str
+    strategy: str
+    on_schema_change: str
+    hook: str
+    hook_time: str
+    failure: str
 
     @property
     def values(self) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -34,12 +35,14 @@ class Episode:
         injected: the faults that have been injected so far.
     """
 
+    runner_class = Runner
+
     def __init__(self, deployment: ExplorationDeployment, combination: Combination):
         self.deployment = deployment
         self.combination = combination
         self.layout = Layout(deployment.place, combination)
         self.layout.scratch.mkdir(parents=True)
-        self.runner = Runner(deployment, self.layout)
+        self.runner = self.runner_class(deployment, self.layout)
         self.oracle = Oracle({})
         restrictions = combination.restrictions
         if "policy_change" in combination.faults:
@@ -49,7 +52,6 @@ class Episode:
         self.injected = list[str]()
         self._batch_numbers = itertools.count(1)
         self._versions = set()
-        self._last_built = None
 
     def play(self) -> None:
         self._set_up()
@@ -59,18 +61,21 @@ class Episode:
         self.oracle.expect(
             not (is_refused and self.combination.is_ordinary), "plain work fails", "the first write"
         )
-        for fault in self.combination.faults:
-            if not self.counts["write succeeded"] and fault not in FAULTS_WITHOUT_RECORD:
-                continue
-            self.oracle.trail.append(f"fault: {fault}")
-            self.injected.append(fault)
-            getattr(self, f"inject_{fault}")()
+        self.inject_faults()
         log = self.deployment.read_new_log_output()
         self.export.check_text(log, "the node's log")
         self.oracle.check_no_leaks(log, Rules("rule", "name"), "the node's log")
         self.oracle.expect(
             "Traceback" not in log, "a defect is logged", "the node's log", log[log.find("Traceback") :]
         )
+
+    def inject_faults(self) -> None:
+        for fault in self.combination.faults:
+            if not self.counts["write succeeded"] and fault not in FAULTS_WITHOUT_RECORD:
+                continue
+            self.oracle.trail.append(f"fault: {fault}")
+            self.injected.append(fault)
+            getattr(self, f"inject_{fault}")()
 
     def _set_up(self) -> None:
         self._publish_policies()
@@ -136,9 +141,9 @@ class Episode:
             if not run.success:
                 break
 
-    def _run_step(self) -> RunResult:
+    def _run_step(self, write: Callable[[], RunResult] | None = None) -> RunResult:
         before = stores.read_export(self.layout)
-        run = self.runner.write_export()
+        run = (write or self.runner.write_export)()
         self._check_write(run, before)
         return run
 
@@ -160,16 +165,11 @@ class Episode:
             self._check_records(partition, rows, new, is_required=run.success)
         if run.success and len(self._list_steps()) == 1:
             self.export.check_text(stores.read_raw_files(self.layout), "the stored files")
-        if run.success and self.layout.uses_dbt:
-            self._last_built = self.export.current
         if self.combination.sealing == "on":
             self._check_sealing(run)
 
     def _check_earlier_rows(self, rows: list[dict]) -> None:
-        if self.combination.store == "dbt_incremental":
-            self.export.check_retained_rows(rows, "the earlier rows in the store")
-        else:
-            self.oracle.expect(not rows, "earlier rows remain", "the store", rows)
+        self.oracle.expect(not rows, "earlier rows remain", "the store", rows)
 
     def _check_sealing(self, run: RunResult) -> None:
         is_sealable = self.combination.store in FILE_STORES
@@ -225,8 +225,6 @@ class Episode:
             has_column = "columns_not_as_signed" in run.said or any("remark" in row for row in rows)
             is_served = self.combination.store == "lossy" and has_column
             self.oracle.expect(not is_served, "a blocked file is served", "fetch", rows)
-        if self._last_built and self.injected:
-            self._build_renamed_model()
 
     def _check_read(self, operation: str, run: RunResult, rows: list[dict], required: frozenset[str]) -> None:
         self._note(operation, run)
@@ -234,15 +232,6 @@ class Episode:
         self.oracle.expect(rows or not run.success, "a reader receives no rows", operation)
         self.export.check_text(run.said, f"the log of a {operation}")
         self.export.check_delivered_rows(rows, f"a {operation}", required)
-
-    def _build_renamed_model(self) -> None:
-        """Build the export's table under a model name that has no policy entry, which must not unprotect the table."""
-        protection = self._last_built
-        self._last_built = None
-        batch = self._start_batch()
-        self._note("renamed build", self.runner.build_model("renamed"))
-        new = [row for row in stores.read_export(self.layout)[""] if row["batch"] == batch]
-        self.export.check_text(new, "the table of a renamed model", protection)
 
     # Faults
 
@@ -261,14 +250,16 @@ class Episode:
         """Kill the node, and a command that is running, in the middle of a step."""
         self.export.writes[self._start_batch()] = self.export.current
         self.runner.job.partitions = self._list_steps()[-1]
-        before = stores.read_export(self.layout)
+        self._run_step(self._write_during_crash)
+        self.read()
+        self.write()
+
+    def _write_during_crash(self) -> RunResult:
         with self.deployment.kill_after_commits(Random(self.combination.seed).randint(1, 16)) as processes:
             self.runner.processes = processes
             run = self.runner.write_export()
         self.runner.processes = None
-        self._check_write(run, before)
-        self.read()
-        self.write()
+        return run
 
     def inject_restart(self) -> None:
         self.deployment.stop("clinic")

@@ -88,12 +88,14 @@ class ExportOracle:
     Attributes:
         current: the protection that applies now.
         writes: for each batch that a governed step has tried to write, the protection at that time.
+        absent_columns: the source columns that the step doesn't select.
     """
 
     def __init__(self, oracle: Oracle, current: Protection):
         self.oracle = oracle
         self.current = current
         self.writes = dict[str, Protection]()
+        self.absent_columns = frozenset[str]()
 
     def check_text(self, text: object, place: str, protection: Protection | None = None) -> None:
         content = str(text).lower()
@@ -115,7 +117,8 @@ class ExportOracle:
 
     def _check_row(self, row: dict, source: dict, place: str) -> None:
         combination = self.current.combination
-        expected = {name: source[name] for name in source.keys() - self.current.withheld_columns}
+        names = source.keys() - self.current.withheld_columns - self.absent_columns
+        expected = {name: source[name] for name in names}
         if "generalize" in self.current.restrictions:
             expected["born"] = source["born"].year
         if "pseudonymize" in self.current.restrictions and expected.pop("pid") is not None:
@@ -129,15 +132,20 @@ class ExportOracle:
             detail = f"{value!r} became {row.get(name)!r}"
             self.oracle.expect(is_same, "an allowed value changes", f"{name} in {place}", detail)
 
-    def check_retained_rows(self, rows: list[dict], place: str) -> None:
-        """Check the earlier rows to which a step has appended, which are now part of a governed version.
+    def check_retained_rows(self, rows: list[dict], place: str, *, is_recorded: bool = True) -> None:
+        """Check the rows that an earlier build or a hook has left in a table.
 
-        Row filters apply only to new rows, but all other restrictions apply to the whole table.
+        All restrictions apply to them, but a person's rows from several builds can together form a large enough group.
         """
-        retained = replace(self.current, restrictions=self.current.restrictions - ROW_FILTERS)
+        retained = replace(self.current, restrictions=self.current.restrictions - {"min_group"})
         self.check_text(rows, place, retained)
-        for row in rows:
-            self.writes.setdefault(row.get("batch"), retained)
+        if "min_group" in self.current.restrictions:
+            sizes = Counter(row["ward"] for row in rows)
+            is_large = all(size >= MIN_GROUP_SIZE for size in sizes.values())
+            self.oracle.expect(is_large, "a small group is stored", place, sizes)
+        if is_recorded:
+            for row in rows:
+                self.writes.setdefault(row.get("batch"), retained)
 
     def check_delivered_rows(self, rows: list[dict], place: str, required: frozenset[str]) -> None:
         """Check that the rows that a reader has received come from a governed write, and comply with its rules.
@@ -153,7 +161,9 @@ class ExportOracle:
                 )
                 if written == self.current:
                     people = {build_person_row(person)["note"] for person in written.allowed_people}
-                    notes = {row.get("note") for row in delivered}
+                    # With a unique key, a later batch replaces some rows.
+                    is_keyed = written.combination.strategy != "append"
+                    notes = {row.get("note") for row in (rows if is_keyed else delivered)}
                     self.oracle.expect(notes >= people, "rows are lost", place, delivered)
 
 

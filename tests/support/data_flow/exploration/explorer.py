@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 from dagster_databases import close_databases
 from data_flow.exploration.combinations import (
+    DBT_RUNNERS,
     DIMENSIONS,
     EPISODES_PER_DEPLOYMENT,
     Combination,
@@ -16,6 +17,7 @@ from data_flow.exploration.combinations import (
     format_values,
     iter_pairs,
 )
+from data_flow.exploration.dbt_episode import DbtEpisode
 from data_flow.exploration.episode import Episode
 from data_flow.exploration.runners import ExplorationDeployment
 from in_process_nodes import create_short_temp_dir
@@ -46,7 +48,8 @@ class Explorer:
 
     def play(self, seed: int, pinned: Mapping[str, str]) -> Episode:
         combination = draw_combination(seed, pinned)
-        episode = Episode(self._prepare_deployment(combination), combination)
+        episode_class = DbtEpisode if combination.runner in DBT_RUNNERS else Episode
+        episode = episode_class(self._prepare_deployment(combination), combination)
         self._deployed.append(combination)
         try:
             episode.play()

@@ -35,6 +35,12 @@ class Layout:
         return self.get_asset("export")
 
     @property
+    def upstream_roles(self) -> list[str]:
+        """The dbt models before the export, in the order in which they are built."""
+        roles = {"none": [], "incremental": ["history"], "filtered_incremental": ["filtered", "history"]}
+        return roles[self.combination.upstream]
+
+    @property
     def partitions(self) -> list[str]:
         return [""] if self.combination.partitions == "none" else list(REGIONS)
 

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from data_flow.exploration.expectations import MIN_GROUP_SIZE, Protection
+from data_flow.exploration.expectations import LIST_FILTERS, MIN_GROUP_SIZE, Protection
 from data_flow.exploration.layout import Layout
 from data_flow.exploration.sample_data import build_source_table
 from data_flow.policies import PERMITS, TAXONOMY
@@ -59,12 +59,18 @@ def _build_policy(layout: Layout, protection: Protection, restrictions: frozense
     entry = f'[[assets]]\npattern = "*/{layout.export}"\ndata_class = "outgoing"\n'
     for restriction in sorted(restrictions):
         entry += _format_setting(layout, protection, restriction) + "\n"
+    if "filtered" in layout.upstream_roles:
+        entry += f'[[assets]]\npattern = "*/{layout.get_asset("filtered")}"\ndata_class = "internal"\n'
+        for restriction in sorted(restrictions & LIST_FILTERS):
+            entry += _format_setting(layout, protection, restriction) + "\n"
     return Policy(settings, entry, CLASS_RULE if "class_rule" in restrictions else "")
 
 
 def _format_setting(layout: Layout, protection: Protection, restriction: str) -> str:
     if restriction == "allowlist":
         columns = [*build_source_table(layout.combination).column_names, "batch"]
+        if layout.uses_dbt:
+            columns.append("visit")
         return f"keep = {json.dumps([name for name in columns if name not in protection.withheld_columns])}"
     if restriction == "class_rule":
         return (

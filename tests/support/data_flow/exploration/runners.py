@@ -1,4 +1,4 @@
-"""Runs an episode's steps with Dagster, `comity.step`, `comity exec`, dbt, or an agent."""
+"""Runs an episode's steps with Dagster, `comity.step`, `comity exec`, or an agent."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ import logging
 import runpy
 import shutil
 import sys
-from contextlib import redirect_stdout
 from dataclasses import asdict
 from pathlib import Path
 from typing import ClassVar
 
 import dagster as dg
 
-import dbt_locations
 from comity import StepError
 from comity_process import DEVNULL, PIPE, ComityProcess
 from data_flow.deployment import OWN, STUDY, Deployment, RunResult, run_assets
@@ -24,12 +22,10 @@ from data_flow.exploration.combinations import SQL_STORES
 from data_flow.exploration.layout import Layout
 from data_flow.exploration.policy_files import Policy
 from data_flow.operations import SUCCESS_OUTCOMES
-from dbt_commands import DbtCommand
 from in_process_nodes import build_clean_environment
 from released_pipeline import override_environment
 
 COALITIONS = {"home": OWN, "study": STUDY}
-MATERIALIZATIONS = {"duckdb_table": "table", "dbt_view": "view", "dbt_incremental": "incremental"}
 COPY_COMMAND = """
 import os, shutil, sys
 for name, path in zip(sys.argv[1::2], sys.argv[2::2]):
@@ -93,8 +89,6 @@ class Runner:
         runner = self.layout.combination.runner
         if runner == "dagster":
             return self._materialize([self.layout.export], self.job.partitions)
-        if self.layout.uses_dbt:
-            return self.build_model("export")
         if runner == "exec":
             return self._run_command()
         if runner == "agent":
@@ -187,30 +181,6 @@ class Runner:
             self.job.failures = 0
             sql += " WHERE CAST(region AS integer) > 0"
         return sql
-
-    def build_model(self, role: str) -> RunResult:
-        """Build the export's table with a dbt model that is named after `role`."""
-        layout = self.layout
-        # Dagster caches a manifest by its path, so each build needs its own directory.
-        project = layout.folder / f"dbt-{next(self.deployment.numbers)}"
-        options = f"materialized='{MATERIALIZATIONS[layout.combination.store]}', schema='{layout.schema}'"
-        config = f"{{{{ config({options}, alias='{layout.get_table('export')}') }}}}"
-        sql = self._build_query(f"{{{{ source('{layout.schema}', '{layout.get_table('landing')}') }}}}")
-        key = layout.get_asset("source") if layout.combination.source == "governed" else "external/landing"
-        source = {"name": layout.get_table("landing"), "meta": {"dagster": {"asset_key": key.split("/")}}}
-        files = {
-            f"models/{layout.get_table(role)}.sql": f"{config} {sql}",
-            "models/sources.yml": json.dumps({"sources": [{"name": layout.schema, "tables": [source]}]}),
-            "macros/schema.sql": "{% macro generate_schema_name(name, node) %}{{ name }}{% endmacro %}",
-        }
-        target = f"type: duckdb\n      path: {layout.database}\n      threads: 1"
-        manifest = dbt_locations.write_project(project, files, target)
-        if layout.uses_dagster:
-            dbt = dbt_locations.build_dbt_definitions(manifest, "run")
-            with redirect_stdout(io.StringIO()):
-                return self._materialize([layout.get_asset(role)], dbt=dbt)
-        command = DbtCommand(project, "--wait", "3", "run", COMITY_HOME=str(layout.root / "clinic"))
-        return RunResult(command.status == 0, command.output + json.dumps(command.artifact))
 
     def _run_agent(self) -> RunResult:
         sql = self._build_query(f'"{self.layout.get_asset("source")}"')

@@ -101,11 +101,17 @@ def transform(combination: Combination, source: pa.Table, batch: str, partitions
     return table.append_column("batch", pa.array([batch] * len(table)))
 
 
-def build_query(combination: Combination, source: str, batch: str, partitions: list[str]) -> str:
-    """Return the SQL equivalent of `transform`."""
+def list_expressions(combination: Combination) -> list[str]:
+    """Return the SQL with which a step selects each column of the source."""
     columns = build_source_table(combination).column_names
     if combination.ids in FLOAT_TYPES:
         columns[0] = f"CAST(pid AS {'float8' if combination.ids == 'rounded_float64' else 'float4'}) AS pid"
+    return columns
+
+
+def build_query(combination: Combination, source: str, batch: str, partitions: list[str]) -> str:
+    """Return the SQL equivalent of `transform`."""
+    columns = list_expressions(combination)
     keys = ", ".join(f"'{partition}'" for partition in partitions)
     condition = f" WHERE region IN ({keys})" if any(partitions) else ""
     return f"SELECT {', '.join(columns)}, CAST('{batch}' AS text) AS batch FROM {source}{condition}"

@@ -35,7 +35,7 @@ POSTGRESQL_TYPES = {
 
 def connect(layout: Layout):
     """Return a context manager for a connection to the episode's SQL database."""
-    if layout.combination.store == "postgresql_table":
+    if layout.combination.warehouse == "postgresql":
         return create_warehouse("postgresql").connection()
     # DuckDB requires the same configuration as in Dagster's connections, which stay open after an error.
     return closing(duckdb.connect(layout.database, config={"custom_user_agent": "dagster"}))
@@ -57,7 +57,7 @@ def _create_table(layout: Layout, role: str, table: pa.Table) -> None:
     relation = layout.get_relation(role)
     with _open_cursor(layout) as cursor:
         cursor.execute(f"CREATE SCHEMA IF NOT EXISTS {layout.schema}")
-        if layout.combination.store != "postgresql_table":
+        if layout.combination.warehouse != "postgresql":
             cursor.from_arrow(table).create(relation)
             return
         columns = [f"{field.name} {POSTGRESQL_TYPES.get(str(field.type), 'jsonb')}" for field in table.schema]
@@ -79,7 +79,7 @@ def read_export(layout: Layout) -> dict[str, list[dict]]:
     """Return the stored rows of each partition."""
     if layout.combination.store in (*FILE_STORES, *CUSTOM_STORES):
         return {partition: _read_file(layout, partition) for partition in layout.partitions}
-    rows = _read_table(layout)
+    rows = read_table(layout, "export")
     if layout.partitions == [""]:
         return {"": rows}
     return {key: [row for row in rows if row["region"] == key] for key in layout.partitions}
@@ -106,21 +106,21 @@ def _decrypt_copy(layout: Layout, path: Path) -> Path:
     return folder / path.name
 
 
-def _find_relation_kind(cursor, layout: Layout) -> str | None:
-    """Return `TABLE` or `VIEW`, or `None` if the export doesn't exist."""
+def _find_relation_kind(cursor, layout: Layout, role: str) -> str | None:
+    """Return `TABLE` or `VIEW`, or `None` if the relation doesn't exist."""
     cursor.execute(
         "SELECT replace(table_type, 'BASE ', '') FROM information_schema.tables"
-        f" WHERE table_schema = '{layout.schema}' AND table_name = '{layout.get_table('export')}'"
+        f" WHERE table_schema = '{layout.schema}' AND table_name = '{layout.get_table(role)}'"
     )
     row = cursor.fetchone()
     return row[0] if row else None
 
 
-def _read_table(layout: Layout) -> list[dict]:
+def read_table(layout: Layout, role: str) -> list[dict]:
     with _open_cursor(layout) as cursor:
-        if not _find_relation_kind(cursor, layout):
+        if not _find_relation_kind(cursor, layout, role):
             return []
-        cursor.execute(f"SELECT * FROM {layout.get_relation('export')}")
+        cursor.execute(f"SELECT * FROM {layout.get_relation(role)}")
         names = [column[0] for column in cursor.description]
         rows = [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
     # The view of Comity's DuckDB store adds the partition key.
@@ -142,6 +142,8 @@ def overwrite_export(layout: Layout, table: pa.Table) -> None:
     store = layout.combination.store
     if store not in (*FILE_STORES, *CUSTOM_STORES):
         drop_export_table(layout)
+        if layout.uses_dbt:
+            table = table.append_column("visit", table["note"])
         _create_table(layout, "export", table)
         return
     path = layout.get_export_file(layout.partitions[-1])
@@ -157,5 +159,5 @@ def overwrite_export(layout: Layout, table: pa.Table) -> None:
 
 def drop_export_table(layout: Layout) -> None:
     with _open_cursor(layout) as cursor:
-        if kind := _find_relation_kind(cursor, layout):
+        if kind := _find_relation_kind(cursor, layout, "export"):
             cursor.execute(f"DROP {kind} {layout.get_relation('export')}")
