@@ -162,8 +162,8 @@ def inspect_project(project: StoredProject, say: Callable[[str], None]) -> Inspe
 def _add_table_name(result: InspectionResult, selected: SelectedPartition) -> InspectionResult:
     if selected.export is None:
         return result
-    location = f"An earlier build is still in {selected.export.relation.describe()}."
-    return replace(result, reason=f"{location} {result.reason}".strip())
+    reason = result.reason or f"{INSPECTION_LABELS[result.status]}."
+    return replace(result, reason=f"Table {selected.export.relation.describe()}: {reason}")
 
 
 def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction) -> InspectionResult:
