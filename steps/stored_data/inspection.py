@@ -235,6 +235,8 @@ def _compare_and_check(
     elif permitted is not None and not record.restrictions:
         is_hook_write = stored.accept_hook_writes(record) and not any(stored.list_column_changes(record))
     unchecked = list(result.unchecked)
+    if is_hook_write:
+        unchecked.append("the origin of the rows that dbt hooks wrote")
     if stored.content.seal:
         unchecked.append("sealed data, of which only the header was compared")
     elif _is_proven(selected):

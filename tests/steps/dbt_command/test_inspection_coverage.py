@@ -42,6 +42,7 @@ def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
         "repeat_buyers",
     }
     assert (bool(assets["run_log"]["reason"]), bool(assets["report"]["reason"])) == (True, False)
+    assert shop.node.comity("why", "run_log")["inspection"]["unchecked"]
     assert shop.query("from run_log") == [(1,), (2,), (2,)]
 
     shop.query("insert into audit values (3)")
