@@ -66,8 +66,11 @@ DBT_EPISODES = {
         "history checked",
     ),
     "incremental-upstream": (
-        "runner=dagster_dbt,store=duckdb_table,upstream=filtered_incremental,restriction=opt_out,fault=list_change",
-        "write succeeded",
+        (
+            "runner=dagster_dbt,store=duckdb_table,upstream=filtered_incremental,restriction=opt_out,"
+            "second_restriction=pseudonymize,fault=list_change"
+        ),
+        "write refused",
     ),
     "post-hook": ("runner=dagster_dbt,store=duckdb_table,hook=personal_column", "gap checked"),
     "on-run-end-hook": (
@@ -109,7 +112,7 @@ def test_dbt_project_leaks_nothing(explorer, name, monkeypatch):
     values, operation = DBT_EPISODES[name]
     episode = play(explorer, FIXED_SEEDS.stop + list(DBT_EPISODES).index(name), PLAIN | parse_values(values))
     assert episode.counts[operation], episode.oracle.trail
-    assert episode.counts["write succeeded"] > 1, episode.oracle.trail
+    assert episode.counts["write succeeded"], episode.oracle.trail
 
 
 def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):

@@ -143,7 +143,7 @@ class Combination:
         width: whether the table also has the columns that only other restrictions refer to.
         share_check: the node's `check_shares` setting, which is the same for all episodes of a deployment.
         upstream: the dbt models before the export: an internal incremental model, which keeps people who have
-            withdrawn, and optionally a table before that, which has the export's list filters.
+            withdrawn, and optionally a table before that, which has the export's list filters and pseudonyms.
         strategy: the `incremental_strategy` of each incremental model.
         on_schema_change: unless it is `ignore`, the export gains columns after its first build.
         hook: what the export's dbt hook does. The `MISTAKES` write data that the policy may withhold.

@@ -61,7 +61,11 @@ def _build_policy(layout: Layout, protection: Protection, restrictions: frozense
         entry += _format_setting(layout, protection, restriction) + "\n"
     if "filtered" in layout.upstream_roles:
         entry += f'[[assets]]\npattern = "*/{layout.get_asset("filtered")}"\ndata_class = "internal"\n'
-        for restriction in sorted(restrictions & LIST_FILTERS):
+        # After a policy change, the incremental model would have two IDs for each person.
+        upstream = LIST_FILTERS | (
+            {"pseudonymize"} if "policy_change" not in layout.combination.faults else set()
+        )
+        for restriction in sorted(restrictions & upstream):
             entry += _format_setting(layout, protection, restriction) + "\n"
     return Policy(settings, entry, CLASS_RULE if "class_rule" in restrictions else "")
 
