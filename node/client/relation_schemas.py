@@ -40,6 +40,14 @@ class RelationWrite:
     asset: str
     build: RelationBuild
 
+    @property
+    def line_key(self) -> tuple[str, str]:
+        """What a later line of the relations file must share with this write in order to replace it.
+
+        Earlier releases saved a BigQuery table once for each default project, and each of those lines still applies.
+        """
+        return self.build.relation.warehouse.casefold(), self.build.relation.key
+
 
 @dataclass(frozen=True, slots=True)
 class EarlierBuild:
@@ -77,6 +85,8 @@ class InputRelation:
     generation: int = 0
     gaps: list[GapKind] = field(default_factory=list[GapKind])
     """The reasons to think that the data was written after this version's record."""
+    is_valid: bool = False
+    """Whether the version is still in `relation`, isn't blocked, and meets the current policy. Needs `with_permits`."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""
@@ -92,11 +102,11 @@ class InputRelation:
         )
 
     def find_earlier_build(self, relation: Relation) -> EarlierBuild | None:
-        return next((build for build in self.earlier if build.relation.key == relation.key), None)
+        return next((build for build in self.earlier if build.relation.is_same(relation)), None)
 
     def is_elsewhere(self, relation: Relation) -> bool:
         """Check whether the version is known to have been built into a different relation."""
-        return self.relation is not None and self.relation.key != relation.key
+        return self.relation is not None and not self.relation.is_same(relation)
 
     def can_describe(self, relation: Relation) -> bool:
         """Check whether a reader of `relation` can rely on the protections and classes in this version's record."""
@@ -123,3 +133,5 @@ class RelationsResponse:
     """The outputs that have been recorded before."""
     inputs: list[InputRelation] = field(default_factory=list[InputRelation])
     """The requested inputs that have a record."""
+    is_active_preview: bool = False
+    """Whether the request is for a preview that has been started, and hasn't ended or expired."""

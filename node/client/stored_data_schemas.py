@@ -61,6 +61,23 @@ class Relation:
     """The dbt target that resolves to this relation, if it is known. It isn't part of the relation's identity."""
     file: str = ""
     """The absolute URI of a DuckDB file. It isn't part of the identity either, because projects get moved."""
+    region: str = ""
+    """The AWS region of an Athena table. Empty if an earlier release reported the relation."""
+
+    @property
+    def adapter(self) -> str:
+        return self.warehouse.partition("://")[0]
+
+    @property
+    def location(self) -> str:
+        """The scope in which the relation's name is unique.
+
+        This differs from `warehouse` for BigQuery and Athena, where that field identifies a target's default project or
+        staging directory. It is derived, so that it also applies to what earlier releases have stored or still send.
+        """
+        if self.adapter == "bigquery" or self.region:
+            return f"{self.adapter}://{self.region}"
+        return self.warehouse
 
     @property
     def name(self) -> str:
@@ -69,11 +86,26 @@ class Relation:
     @property
     def key(self) -> str:
         """The relation's identity. Case is ignored, as it is in the unquoted names of most warehouses."""
-        return f"{self.warehouse} {self.name}".casefold()
+        return f"{self.location} {self.name}".casefold()
+
+    def is_in_warehouse_of(self, other: Relation) -> bool:
+        """Compare the locations. If an Athena relation has no region, only the staging directories can be compared."""
+        if bool(self.region) != bool(other.region):
+            return self.warehouse == other.warehouse
+        return self.location.casefold() == other.location.casefold()
+
+    def is_same(self, other: Relation) -> bool:
+        return self.name.casefold() == other.name.casefold() and self.is_in_warehouse_of(other)
+
+    def is_possibly_same(self, other: Relation) -> bool:
+        """Check whether a write to this relation may replace `other`. An unknown Athena region may be any region."""
+        if self.adapter == other.adapter == "athena" and not (self.region and other.region):
+            return self.name.casefold() == other.name.casefold()
+        return self.is_same(other)
 
     def describe(self, other: Relation | None = None) -> str:
         """Format the relation for a message, including its warehouse if `other` has the same name."""
-        warehouse = f" in {self.warehouse}" if other is not None and other.name == self.name else ""
+        warehouse = f" in {self.location}" if other is not None and other.name == self.name else ""
         return self.name + warehouse + (f" (dbt target {self.target})" if self.target else "")
 
 

@@ -21,7 +21,7 @@ from comity.node.client.stored_data_schemas import PartitionName, Relation, Rela
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
-from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.automation_credentials import find_preview_credential, get_default_environment
 from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap
 from comity.node.derived_state.replaced_versions import ReplacedVersion
@@ -31,6 +31,7 @@ from comity.node.derived_state.versions import Version, list_records_across_coal
 from comity.node.store.state_rows import RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName
 
 
@@ -71,7 +72,11 @@ class RelationIndex:
             for build in builds.values()
             if (build.protections or build.definition) and not audit_mode.covers(asset)
         ]
-        response, active = RelationsResponse(writes=writes), core.coalitions.list_active_cores()
+        active = core.coalitions.list_active_cores()
+        is_active_preview = (
+            self._realm != PRODUCTION and find_preview_credential(core, self._realm) is not None
+        )
+        response = RelationsResponse(writes=writes, is_active_preview=is_active_preview)
         for name in names if writes else ():
             asset = resolve_asset_id(core, name)
             if any(has_exact_entry(coalition, asset) for coalition in active):
@@ -95,8 +100,10 @@ class RelationIndex:
         if (latest := ReplacedVersion.find(self._core, asset, name.partition, self._realm)) is None:
             return None
         relation, builds = find_version_relation(*latest.records[0]), self._builds[asset]
+        # An earlier release may have saved one table under several keys. Its latest build describes it.
+        builds = dict(sorted(builds.items(), key=lambda item: -self._get_generation(item[0])))
         current = next(
-            (build for build in builds.values() if relation and build.relation.key == relation.key), None
+            (build for build in builds.values() if relation and build.relation.is_same(relation)), None
         )
         earlier = [
             EarlierBuild(
@@ -124,7 +131,12 @@ class RelationIndex:
             generation=latest.body.generation,
             permits=list(_iter_permits(latest)) if with_permits else [],
             gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
+            is_valid=with_permits and current is not None and _is_equivalent(latest, latest),
         )
+
+    def _get_generation(self, row: RelationRow) -> int:
+        version = self._find_version(row.version)
+        return version.body.generation if version else 0
 
     def _find_version(self, version_id: bytes) -> ReplacedVersion | None:
         if version_id not in self._versions:

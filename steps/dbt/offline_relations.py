@@ -54,7 +54,7 @@ def _look_up_saved_relations(
 ) -> RelationsResponse:
     if not (governed.has_relations_file or path.exists()):
         return RelationsResponse()
-    latest = {write.build.relation.key: write for write in _read_relations_file(path)}
+    latest = {write.line_key: write for write in _read_relations_file(path)}
     return RelationsResponse(
         writes=[write for write in latest.values() if not governed.are_all_in_audit_mode([write.asset])],
         with_exact_entry=[

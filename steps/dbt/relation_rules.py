@@ -68,6 +68,13 @@ def _list_lost_protections(build: RelationBuild, permitted: PermittedOutput | No
     ]
 
 
+def _can_overwrite(relation: Relation, namesake: Relation) -> bool:
+    """Compare two relations with the same name. In DuckDB, the file decides, however its path is spelled."""
+    if relation.file or namesake.file:
+        return relation.file == namesake.file
+    return relation.is_possibly_same(namesake)
+
+
 def remove_model_version(model: str) -> str:
     """Return a dbt model's unique ID without its version, such as `model.shop.feed` for `model.shop.feed.v2`."""
     return ".".join(model.split(".")[:3])
@@ -90,7 +97,9 @@ class RelationRules:
     def __init__(self, known: RelationsResponse, defined_assets: Collection[str] = ()) -> None:
         self._targets, self._defined = known.production_targets, set(defined_assets)
         self._with_exact_entry, self._with_record = set(known.with_exact_entry), set(known.with_record)
-        self._production = {(relation.key, relation.file) for relation in known.production_relations}
+        self._production = defaultdict[str, list[Relation]](list)
+        for relation in known.production_relations:
+            self._production[relation.name.casefold()].append(relation)
         self._by_name = defaultdict[str, list[RelationWrite]](list)
         self._by_model = defaultdict[str, list[RelationWrite]](list)
         for write in known.writes:
@@ -116,7 +125,8 @@ class RelationRules:
         return CodedReason("relation_mismatch", message=message)
 
     def find_preview_problem(self, relation: Relation) -> CodedReason | None:
-        if (relation.key, relation.file) not in self._production:
+        namesakes = self._production.get(relation.name.casefold(), ())
+        if not any(_can_overwrite(relation, other) for other in namesakes):
             return None
         message = (
             f"This preview would overwrite {relation.describe()}, which has a production record. Use a dbt target with"
@@ -129,10 +139,14 @@ class RelationRules:
         """Explain why a model that needs no permit still must not be built into a relation."""
         return self.find_preview_problem(relation) or self.find_lost_protection(asset, model, relation, None)
 
+    def is_protected(self, relation: Relation) -> bool:
+        builds = (write.build for write in self._by_name.get(relation.name.casefold(), ()))
+        return any(build.protections and _can_overwrite(relation, build.relation) for build in builds)
+
     def find_write(self, relation: Relation) -> RelationWrite | None:
         """Return the latest build into exactly this relation, if it is protected or has a stored definition."""
         writes = self._by_name.get(relation.name.casefold(), ())
-        return next((write for write in writes if write.build.relation.key == relation.key), None)
+        return next((write for write in writes if write.build.relation.is_same(relation)), None)
 
     def find_lost_protection(
         self, asset: str, model: str, relation: Relation, permitted: PermittedOutput | None
@@ -158,8 +172,9 @@ class RelationRules:
     def _iter_predecessors(
         self, asset: str, model: str, relation: Relation
     ) -> Iterator[tuple[str, RelationWrite]]:
-        if write := self.find_write(relation):
-            yield relation.name, write
+        for write in self._by_name.get(relation.name.casefold(), ()):
+            if write.build.relation.is_possibly_same(relation):
+                yield relation.name, write
         if asset in self._with_record:
             return
         # A table with the same name may be the same table, behind another host name.

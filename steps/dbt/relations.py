@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,9 +25,33 @@ def identify_relation(adapter: Any, node: Any) -> Relation:
                 str(part) for part in (profile.unique_field, getattr(profile, "port", None)) if part
             )
     target = adapter.config.target_name if hasattr(node, "unique_id") else ""
+    region = profile.region_name if profile.type == "athena" else ""
     return Relation(
-        f"{profile.type}://{location}", node.database or "", node.schema, node.alias, target, file
+        f"{profile.type}://{location}", node.database or "", node.schema, node.alias, target, file, region
     )
+
+
+def point_node_at(node: Any, relation: Relation) -> Any:
+    """Return a copy of a dbt node that has the name of another relation."""
+    node = copy.copy(node)
+    node.database = relation.database or node.database
+    node.schema = relation.schema
+    node.alias = relation.identifier
+    return node
+
+
+def is_reachable(adapter: Any, own: Relation, other: Relation) -> bool:
+    """Check whether the connection to `own` can also read `other`. DuckDB can attach the file of another target."""
+    attached = getattr(adapter.config.credentials, "attach", None) or ()
+    files = {own.file, *(Path(each.path).absolute().as_uri() for each in attached)}
+    return own.is_in_warehouse_of(other) or (bool(other.file) and other.file in files)
+
+
+def resolve_attached_relation(adapter: Any, relation: Relation, recorded: Relation | None) -> Relation:
+    """Return `recorded` if `relation` is that table in an attached DuckDB file, or else `relation`."""
+    if recorded is None or recorded.name.casefold() != relation.name.casefold():
+        return relation
+    return recorded if is_reachable(adapter, relation, recorded) else relation
 
 
 def build_name_pattern(name: str) -> re.Pattern[str]:

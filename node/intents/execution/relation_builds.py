@@ -11,8 +11,9 @@ from dataclasses import replace
 import msgspec
 
 from comity.node.client.relation_schemas import RELATIONS_HEADER, RelationWrite
-from comity.node.client.stored_data_schemas import RelationBuild
+from comity.node.client.stored_data_schemas import Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
+from comity.node.core.node_state import NodeState
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.versions import get_version_record
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -45,17 +46,41 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
                 hook_digests=[],
                 definition=build.definition if is_measured else "",
             )
-            previous = state.find(RelationRow, realm, relation.key) if state.is_available else None
+            replaced = _find_rows(state, realm, relation) if state.is_available else []
             row = RelationRow(
                 realm, relation.key, body.asset, version_id, int(is_measured), msgspec.json.encode(stored)
             )
+            for previous in replaced:
+                state.delete(RelationRow, realm, previous.key)
             state.save(row)
-            if is_default and _encode_protected_write(row) != _encode_protected_write(previous):
-                lines += _encode_write(row.asset, stored)
+            if is_default:
+                lines += _encode_changes(replaced, row)
         if lines:
             # Append before the commit, so that a crash can't leave the file behind the store.
             with invalidate_on_error(home.protected_relations):
                 append_to_file(home.protected_relations, lines)
+
+
+def _find_rows(state: NodeState, realm: str, relation: Relation) -> list[RelationRow]:
+    """Return the rows about a relation, including those that an earlier release saved under other keys."""
+    if relation.adapter not in ("athena", "bigquery"):
+        return list(filter(None, [state.find(RelationRow, realm, relation.key)]))
+    name = relation.name.casefold()
+    namesakes = (row for row in state.find_all(RelationRow, realm) if row.key.endswith(name))
+    return [row for row in namesakes if _decode_write(row).build.relation.is_same(relation)]
+
+
+def _encode_changes(replaced: list[RelationRow], row: RelationRow) -> bytes:
+    """Return the lines with which the file of protected relations describes `row` instead of the `replaced` rows."""
+    if _encode_protected_write(row) == b"".join(map(_encode_protected_write, replaced)):
+        return b""
+    write = _decode_write(row)
+    cleared = [
+        replace(previous, build=replace(previous.build, protections=[]))
+        for previous in map(_decode_write, replaced)
+        if previous.line_key != write.line_key
+    ]
+    return msgspec.json.Encoder().encode_lines([*cleared, write])
 
 
 def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
@@ -91,18 +116,19 @@ def _recover_relations(core: CoalitionCore, home: NodeDirectory, realm: str) -> 
     except (OSError, msgspec.DecodeError, UnicodeError):
         return
     state = core.coalitions.node_state
-    known = {row.key for row in state.find_all(RelationRow)}
+    known = {_decode_write(row).build.relation.key for row in state.find_all(RelationRow)}
     for write in writes:
         if (key := write.build.relation.key) not in known:
             asset = AssetName(core.identity.member, write.asset).id
             state.save(RelationRow(realm, key, asset, b"", 0, msgspec.json.encode(write.build)))
 
 
-def _encode_protected_write(row: RelationRow | None) -> bytes:
-    if row is None or not (build := msgspec.json.decode(row.build, type=RelationBuild)).protections:
-        return b""
-    return _encode_write(row.asset, build)
+def _encode_protected_write(row: RelationRow) -> bytes:
+    write = _decode_write(row)
+    return msgspec.json.encode(write) + b"\n" if write.build.protections else b""
 
 
-def _encode_write(asset: str, build: RelationBuild) -> bytes:
-    return msgspec.json.encode(RelationWrite(AssetName.from_id(asset).path, build)) + b"\n"
+def _decode_write(row: RelationRow) -> RelationWrite:
+    return RelationWrite(
+        AssetName.from_id(row.asset).path, msgspec.json.decode(row.build, type=RelationBuild)
+    )
