@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Mapping
 from functools import cache
+from itertools import chain
 from typing import Any
 
 from comity.node.client import CheckRequest, NodeError, ReadRequest
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import PartitionName
-from comity.protocol.serialization.identifiers import sha256
+from comity.steps.dbt.check_names import name_ambiguous_tests
 from comity.steps.dbt.internals import SKIPPED_TEST_PREFIX
 from comity.steps.dbt.relations import iter_read_relations
 from comity.steps.dbt.step_models import fetch_step_relations
@@ -27,9 +27,8 @@ class DataTestReporter:
 
     def __init__(self, task: DbtTask, step: StepLifecycle, written: Mapping[str, str]) -> None:
         self._task, self._step, self._written = task, step, written
-        self._name_counts = Counter(
-            node.name for node in task.manifest.nodes.values() if node.resource_type == "test"
-        )
+        nodes = chain(task.manifest.nodes.values(), *task.manifest.disabled.values())
+        self._check_names = name_ambiguous_tests((node.unique_id, node.name) for node in nodes)
         self._hash_table = cache(task.hash_table)
         self._hash_locks = {model: threading.Lock() for model in task.tests.values()}
         unbuilt = task.project.list_names(set(task.tests.values()).difference(task.relations))
@@ -61,7 +60,7 @@ class DataTestReporter:
             request = CheckRequest(
                 name,
                 version,
-                self._get_check_name(test),
+                self._check_names.get(test.unique_id, test.name),
                 status == "pass",
                 severity="warn" if only_warns else "error",
                 realm=self._step.response.apart,
@@ -75,12 +74,6 @@ class DataTestReporter:
             self._warn_unless_passed(
                 test, status, f"Comity can't confirm that it read the latest version of {name}"
             )
-
-    def _get_check_name(self, test: Any) -> str:
-        """Tell apart tests to which dbt gives the same name, so that one's pass can't clear the other's failure."""
-        if self._name_counts[test.name] == 1:
-            return str(test.name)
-        return f"{sha256(test.unique_id.encode()).hex()[:8]}_{test.name}"
 
     def _warn_unless_passed(self, test: Any, status: str, reason: str) -> None:
         if status in ("fail", "error"):

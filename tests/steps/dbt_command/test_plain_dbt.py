@@ -224,6 +224,31 @@ def test_pass_does_not_clear_the_failure_of_a_test_with_the_same_name(shop):
     assert not shop.is_readable("checked")
 
 
+@pytest.mark.parametrize("kind", ["long", "disabled"])
+def test_pass_does_not_clear_the_failure_of_a_test_with_a_similar_name(shop, kind):
+    shop.start()
+    shop.write(
+        "macros", lacks="{% test lacks(model, rows) %} from {{ model }} where {{ rows }} {% endtest %}"
+    )
+    tests = []
+    for sign, tag in (">a", "<b"):
+        config = {
+            "tags": [tag],
+            "enabled": f"{{{{ var('tag') == '{tag}' }}}}" if kind == "disabled" else True,
+        }
+        # dbt derives a test's name from its arguments.
+        padding = f"email != '{'x' * 255}' and '{tag}' != '' and " if kind == "long" else ""
+        tests.append({"lacks": {"rows": f"{padding}id {sign} 0", "config": config}})
+    seeds = {"seeds": [{"name": "customers", "data_tests": tests}]}
+    (shop.folder / "models/checked.yml").write_text(json.dumps(seeds))
+
+    shop.dbt("build", "--exclude", "tag:b", "--vars", "{tag: a}").expect(1, customers="success")
+    assert (
+        list(shop.dbt("test", "-s", "tag:b", "--vars", "{tag: b}").expect(0).statuses.values())[-1] == "pass"
+    )
+    assert not shop.is_readable("customers")
+
+
 def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop, monkeypatch):
     monkeypatch.chdir(shop.folder)
     node = shop.node = replace(shop.node, home=shop.harness.place / "node")
