@@ -16,7 +16,13 @@ from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import describe_other_relation
-from comity.steps.dbt.relations import identify_relation, iter_read_relations
+from comity.steps.dbt.relations import (
+    identify_relation,
+    is_reachable,
+    iter_read_relations,
+    point_node_at,
+    resolve_attached_relation,
+)
 from comity.steps.tables.formats import build_unwritable_error
 
 
@@ -39,25 +45,28 @@ class InputVersions:
             `UnwritableError`: if no record describes a table that the model reads.
         """
         warnings: dict[str, str] = {}
-        if self._plan.is_preview:
-            return warnings
         for parent, relation, is_deferred in iter_read_relations(model.adapter, self._manifest, model.node):
             if is_deferred and parent in self._plan.models:
                 problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
                 raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
-            for recorded in (
-                each for each in self._plan.inputs.get(parent, ()) if each.is_elsewhere(relation)
-            ):
+            for recorded in self._plan.inputs.get(parent, ()):
+                if not recorded.is_elsewhere(
+                    resolve_attached_relation(model.adapter, relation, recorded.relation)
+                ):
+                    continue
                 problem = describe_other_relation(recorded, relation)
-                if is_deferred:
+                if is_deferred and not self._plan.is_preview:
                     fix = "dbt would defer to the second table. Run dbt without --defer, or in a preview."
                     raise build_unwritable_error("relation_mismatch", problem, fix)
                 generation = recorded.find_generation(relation)
-                if not generation and not self._is_copy(model, parent, recorded):
+                if not generation and not self._is_copy(model, parent, relation, recorded):
+                    fix = f"Build {recorded.asset} with this target, or select it in the same run."
+                    if self._plan.is_preview and not is_deferred:
+                        fix += " If the table is an outdated clone, clone it with --full-refresh, or use --favor-state."
                     raise build_unwritable_error(
                         "relation_mismatch",
                         f"{problem} This model reads the second table, which has no equivalent record.",
-                        f"Build {recorded.asset} with this target, or select it in the same run.",
+                        fix,
                     )
                 if generation not in (0, recorded.generation):
                     warnings[parent] = (
@@ -88,9 +97,25 @@ class InputVersions:
             if (generation := recorded.find_generation(relation)) not in (0, recorded.generation)
         ]
 
-    def _is_copy(self, model: DbtModel, parent: str, recorded: InputRelation) -> bool:
+    def _is_copy(self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation) -> bool:
         """Check whether a hash shows that a parent's table contains its latest version, as it does after a clone."""
-        if recorded.digest and parent not in self._digests:
-            content = hash_model_table(DbtModel(model.adapter, self._manifest.nodes[parent], {}))
-            self._digests |= {parent: content.digest} if content else {}
-        return self._digests.get(parent) == recorded.digest
+        node, adapter = self._manifest.nodes[parent], model.adapter
+        if recorded.digest and self._hash_table(adapter, node, relation) == recorded.digest:
+            return True
+        if not self._plan.is_preview or recorded.relation is None:
+            return False
+        # Either dbt fails, or a macro redirects the preview's references to production.
+        if DbtModel(adapter, point_node_at(node, relation), {}).get_relation() is None:
+            return True
+        # A view's rows change with its sources, and some records have no hash, so compare with the recorded table.
+        is_comparable = not recorded.digest or node.config.materialized == "view"
+        if not (is_comparable and is_reachable(adapter, relation, recorded.relation)):
+            return False
+        digest = self._hash_table(adapter, node, relation)
+        return bool(digest) and digest == self._hash_table(adapter, node, recorded.relation)
+
+    def _hash_table(self, adapter: Any, node: Any, relation: Relation) -> str:
+        if relation.key not in self._digests:
+            content = hash_model_table(DbtModel(adapter, point_node_at(node, relation), {}))
+            self._digests |= {relation.key: content.digest} if content else {}
+        return self._digests.get(relation.key, "")

@@ -19,13 +19,15 @@ from comity.steps.dbt.internals import install_parsing_hooks, require_supported_
 from comity.steps.dbt.model import get_dbt_error_class
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import GOVERNED_VARIABLE
+from comity.steps.dbt_command.clones import CLONE_REFUSAL, CloneCheck
 from comity.steps.dbt_command.decision import CommandOptions, find_preview
+from comity.steps.dbt_command.deferral import DbtDeferral, adopt_deferred_inputs
 from comity.steps.dbt_command.governed_run import GovernedRun
 from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
 from comity.steps.node_access.node_location import resolve_project_node, should_use_local_node
 
-GOVERNED_COMMANDS: Final = ("build", "run", "seed", "snapshot", "test", "retry")
+GOVERNED_COMMANDS: Final = ("build", "run", "seed", "snapshot", "test", "retry", "clone")
 UNCHANGED_COMMANDS: Final = (
     "clean", "compile", "debug", "deps", "docs", "init", "list", "ls", "parse", "run-operation", "show", "source",
 )  # fmt: skip
@@ -34,7 +36,10 @@ UNCHANGED_COMMANDS: Final = (
 _ADDITIONAL_APIS: Final = {
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
-    "dbt.task.runnable": ("GraphRunnableTask._cancel_connections",),
+    "dbt.task.runnable": (
+        "GraphRunnableTask._cancel_connections",
+        "GraphRunnableTask.defer_to_manifest(self)",
+    ),
     "dbt_common.events.types": ("Note",),
     "dbt_common.invocation": ("get_invocation_id",),
 }
@@ -67,15 +72,6 @@ def run_dbt_command(arguments: list[str], home: Path | None, **options: Any) -> 
     return hooks.build_report(status)
 
 
-def _explain_refused_command(name: str) -> str:
-    reason = (
-        "it copies tables without applying their permits"
-        if name == "clone"
-        else "Comity doesn't know what it writes"
-    )
-    return f"Cannot run `dbt {name}`, because {reason}. Use `comity dbt build`."
-
-
 def _is_batch(runner: object) -> bool:
     return isinstance(runner, import_module("dbt.task.run").MicrobatchBatchRunner)
 
@@ -85,11 +81,16 @@ class _CommandHooks:
         self._home, self._options = home, options
         self._code: list[CodeMeasurement] = []
         self._run: GovernedRun | None = None
+        self._clones: CloneCheck | None = None
         self._run_id = ""
 
     def run_subcommand(self, name: str, callback: Callable[..., Any], /, **flags: Any) -> Any:
         if name not in GOVERNED_COMMANDS:
-            raise ConfigError(_explain_refused_command(name))
+            raise ConfigError(
+                f"Cannot run `dbt {name}`, because Comity doesn't know what it writes. Use `comity dbt build`."
+            )
+        if name == "clone" and not find_preview(self._options["credential"]):
+            raise ConfigError(CLONE_REFUSAL)
         is_trial = find_preview(self._options["credential"]) or (
             self._home is None and should_use_local_node()
         )
@@ -115,9 +116,6 @@ class _CommandHooks:
         return original()
 
     def _execute_task(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        # `dbt retry` repeats whichever command ran last.
-        if isinstance(arguments["self"], import_module("dbt.task.clone").CloneTask):
-            raise get_dbt_error_class()(f"Comity: {_explain_refused_command('clone')}")
         if arguments["self"].args.WHICH not in GOVERNED_COMMANDS:
             return original()
         with ExitStack() as stack:
@@ -129,11 +127,17 @@ class _CommandHooks:
                     )
                 task = DbtTask(arguments["self"], arguments["selected_uids"])
                 node = resolve_project_node(self._home, task.project.root, notebook=False)
-                self._run, self._run_id = (
-                    GovernedRun(task, CommandOptions(node, **self._options)),
-                    task.invocation_id,
-                )
-                self._run.begin(self._code[-1], stack)
+                options = CommandOptions(node, **self._options)
+                self._run_id = task.invocation_id
+                # `dbt retry` repeats whichever command ran last.
+                if isinstance(arguments["self"], import_module("dbt.task.clone").CloneTask):
+                    self._clones = CloneCheck(
+                        task, DbtDeferral(arguments["self"]), self._code[-1], options, stack
+                    )
+                else:
+                    adopt_deferred_inputs(task, DbtDeferral(arguments["self"]), options)
+                    self._run = GovernedRun(task, options)
+                    self._run.begin(self._code[-1], stack)
             except ConfigError as exc:
                 raise get_dbt_error_class()(f"Comity: {exc}") from exc
             return original()
@@ -152,9 +156,11 @@ class _CommandHooks:
     def _run_node(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         """Run and record one of dbt's nodes, or fail it as dbt would, so that it appears in `run_results.json`."""
         runner: Any = arguments["self"]
+        started_at, timing = time.time(), list[object]()
+        if self._clones is not None and (error := self._clones.find_stop(runner.node)):
+            return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)
         if self._run is None or _is_batch(runner):
             return original()
-        started_at, timing = time.time(), list[object]()
         if (error := self._run.find_stop(runner.node)) is None:
             result = original()
             # With a permit, a model can have this status only if it was built, and so needs a record.

@@ -1,12 +1,14 @@
-"""Has dbt parse a plain project in a subprocess, and describes the project's assets for `comity init`."""
+"""Has dbt parse a plain project in a subprocess, which may defer, and describes its assets for `comity init`."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from comity.node.client.export_detection import (
     ProjectAsset,
@@ -26,9 +28,38 @@ from comity.steps.dbt.discovery import (
     read_dbt_targets,
 )
 from comity.steps.dbt.file_writes import find_dbt_writes
-from comity.steps.dbt.inspection_messages import TableRequest
+from comity.steps.dbt.inspection_messages import TableRequest, TableResponse
 from comity.steps.dbt.inspection_process import InspectionProcess
 from comity.steps.dbt_command.project import DbtProject
+
+DEFER_OPTION: Final = "--defer-state="
+
+
+class _DeferringProcess(InspectionProcess):
+    """Reads a model's table in another manifest wherever `dbt --defer` would."""
+
+    def __init__(self, root: Path, options: Sequence[str], stack: ExitStack, /, **variables: str) -> None:
+        super().__init__(root, options, stack, **variables)
+        state = next(option for option in options if option.startswith(DEFER_OPTION)).removeprefix(
+            DEFER_OPTION
+        )
+        self._nodes = json.loads(Path(state, "manifest.json").read_bytes())["nodes"]
+        self._favors_state = "--favor-state" in options
+
+    def send(self, request: TableRequest) -> TableResponse:
+        node = self._nodes.get(request.model)
+        if request.relation is None and node and node["config"]["materialized"] != "ephemeral":
+            own = super().send(TableRequest("describe", request.model))
+            if own.relation and (own.is_missing or self._favors_state):
+                deferred = replace(
+                    own.relation,
+                    database=node["database"] or "",
+                    schema=node["schema"],
+                    identifier=node["alias"],
+                    target="",
+                )
+                request = replace(request, relation=deferred)
+        return super().send(request)
 
 
 def parse_project(
@@ -41,7 +72,10 @@ def parse_project(
     """
     profiles = [f"--profiles-dir={folder}"] if (folder := _find_profiles_dir()) else []
     arguments = [f"--project-dir={root}", *profiles, *options]
-    process = InspectionProcess(root, arguments, stack, **read_dbt_environment())
+    is_deferring = any(option.startswith(DEFER_OPTION) for option in options)
+    process = (_DeferringProcess if is_deferring else InspectionProcess)(
+        root, arguments, stack, **read_dbt_environment()
+    )
     response = process.send(TableRequest("manifest", ""))
     if response.manifest is None:
         raise ConfigError(f"Cannot parse the dbt project in {root}. {response.error}")

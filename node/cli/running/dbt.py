@@ -63,8 +63,8 @@ def run_dbt(
     """Run dbt with your policy enforced, and record each model that it builds.
 
     Use `comity dbt build` in place of `dbt build`. The same goes for run, seed, snapshot, test, and retry.
-    Subcommands that build no models run unchanged, and clone is refused. Put Comity's options before the
-    subcommand, and dbt's options after it.
+    Subcommands that build no models run unchanged, and clone runs only in a preview. Put Comity's options before
+    the subcommand, and dbt's options after it.
 
     A refused or deferred model fails like any other model, and appears in run_results.json with the reason. With
     --json, Comity prints a report to stdout, and dbt's output goes to stderr. See docs/dbt-command.md.

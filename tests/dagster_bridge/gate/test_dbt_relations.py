@@ -193,6 +193,22 @@ def test_deferral_is_refused_unless_it_reads_the_recorded_table(shop):
     assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
 
 
+def test_preview_that_defers_cites_the_version_in_the_deferred_table(shop, monkeypatch):
+    shop.set_policy()
+    shutil.copytree(shop.folder / "target", shop.folder / "state")
+    assert shop.run("people"), shop.log
+    shop.project.node.comity("preview", "start", "pr-1", "--class", "data-steward")
+    monkeypatch.setenv("COMITY_PREVIEW", "pr-1")
+    shop.project.options["preview_writes"] = "allow"
+    shop.query("create schema dev; create table dev.people as from prod.people limit 1")
+    assert not shop.run("agency/feed", target="dev", command="build --defer --state state")
+    assert shop.run("people", target="dev"), shop.log
+    assert shop.run("agency/feed", target="dev", command="build --defer --favor-state --state state"), (
+        shop.log
+    )
+    assert "reads the earlier version 1" in shop.log
+
+
 def test_production_and_previews_keep_to_their_own_targets(shop, monkeypatch):
     settings = shop.project.node.home / "node.toml"
     settings.write_text('production_targets = ["prod"]\n' + settings.read_text())
