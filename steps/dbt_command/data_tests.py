@@ -60,7 +60,7 @@ class DataTestReporter:
             request = CheckRequest(
                 name,
                 version,
-                self._check_names.get(test.unique_id, test.name),
+                self._check_names.get(test.unique_id, str(test.name)),
                 status == "pass",
                 severity="warn" if only_warns else "error",
                 realm=self._step.response.apart,
