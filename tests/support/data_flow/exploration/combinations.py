@@ -123,6 +123,8 @@ EXCLUSIONS = (
     ("store", ("dbt_view",), "hook", ("none", "grant", "audit_row")),
     ("hook", ("grant",), "warehouse", ("postgresql",)),
     ("failure", ("killed",), "warehouse", ("duckdb",)),
+    # After a kill, DuckDB can't replay a transaction that created and dropped an index, and then renamed its table.
+    ("failure", ("killed",), "hook", ("none", "audit_row", *MISTAKES)),
 )
 
 
