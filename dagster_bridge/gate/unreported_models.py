@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from comity.dagster_bridge.gate.managed_output import list_asset_partitions
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
+from comity.steps.dbt.hook_effects import report_hook_effects
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
 
 if TYPE_CHECKING:
@@ -29,3 +30,4 @@ def record_unreported_models(step: GovernedStep, models: DbtModels, context: Ste
         with translate_store_errors(WriteRefused, f"{name} was built but not recorded", step.response):
             models.prepare_output(step, list_asset_partitions(context, keys[name]), build_result).write()
         models.warn_about_stored_failures(step, name)
+    report_hook_effects(step, models.plan)

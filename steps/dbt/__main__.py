@@ -14,6 +14,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.guard import explain_guarded_selection
+from comity.steps.dbt.hook_effects import watch_hooks
 from comity.steps.dbt.inspection import serve_table_requests
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND
 from comity.steps.dbt.internals import (
@@ -54,6 +55,8 @@ def main(arguments: list[str]) -> None:
         elif plan.in_audit_mode:
             _run_without_permits(plan, arguments[1:])
         else:
+            require_supported_dbt()
+            watch_hooks(plan)
             run_dbt(arguments[1:], PermitEnforcer(plan))
     except ConfigError as exc:
         # Emit a dbt log event, because `dagster-dbt` reads dbt's log and shows its errors in the step's failure.

@@ -302,3 +302,18 @@ def test_run_warns_about_stored_failures_of_a_classified_model(shop):
     assert shop.run("people", "agency/feed", command="build --store-failures"), shop.log
     (warning,) = [line for line in shop.log.splitlines() if "WARNING" in line and "store_failures" in line]
     assert "prod_dbt_test__audit.not_null_people_id" in warning
+
+
+def test_inspection_accepts_a_hook_and_covers_a_deleted_export(shop):
+    shop.set_policy()
+    hook = "{{ config(materialized='table', post_hook='insert into prod.people values (3, null, null)') }}"
+    shop.write({"models/report.sql": hook + " select id from {{ ref('people') }}"})
+    assert shop.run("people", "agency/feed", "report")
+    assert shop.project.inspect_statuses("people") == {"people": "matches"}
+
+    (shop.folder / "models/feed.sql").unlink()
+    del shop.files["models/feed.sql"]
+    shop.write({})
+    shop.query("update prod_agency.feed set name = 'Ann'; delete from prod.people where id = 1")
+    statuses = shop.project.inspect_statuses()
+    assert (statuses["people"], statuses["agency/feed"]) == ("changed", "violates")
