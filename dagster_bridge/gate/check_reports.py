@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 import dagster as dg
 
+from comity.dagster_bridge.introspection.export_detection import get_dbt_manifest
 from comity.dagster_bridge.introspection.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
@@ -15,6 +17,7 @@ from comity.dagster_bridge.introspection.internals import (
     is_blocking_check,
 )
 from comity.dagster_bridge.introspection.step_facts import (
+    get_asset_metadata,
     get_check_partition,
     get_step_asset_id,
     list_output_partitions,
@@ -52,6 +55,8 @@ class CheckReporter:
     """The results for versions that haven't been written yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
     """For each asset, the name of the first pending blocking check that failed with severity `ERROR`."""
+    _dbt_test_names: dict[int, dict[str, str]] = field(default_factory=dict[int, dict[str, str]])
+    """The result of `name_ambiguous_tests` for each dbt manifest, keyed by the manifest's identity."""
 
     def submit_result(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
         """Report an asset check's result to the node, or queue it until the checked version is written.
@@ -71,7 +76,7 @@ class CheckReporter:
         """
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
-        name, checked_partition = evaluation.check_name, get_check_partition(evaluation)
+        name, checked_partition = self._get_check_name(context, evaluation), get_check_partition(evaluation)
         request = CheckRequest(
             asset, "", name, passed, checked_partition, severity="warn" if only_warns else "error"
         )
@@ -93,6 +98,22 @@ class CheckReporter:
         if has_failed and is_blocking_check(context, evaluation):
             self._failed_blocking.setdefault(asset, request.check)
         return True
+
+    def _get_check_name(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> str:
+        """Return the name under which to record a result. `dagster-dbt` merges the tests that have the same name."""
+        test = evaluation.metadata.get("unique_id")
+        if test is None:
+            return evaluation.check_name
+        from comity.steps.dbt.check_names import name_ambiguous_tests
+
+        manifest = get_dbt_manifest(get_asset_metadata(context, evaluation.asset_key))
+        if id(manifest) not in self._dbt_test_names:
+            disabled: dict[str, list[Any]] = manifest.get("disabled") or {}
+            nodes = chain(manifest.get("nodes", {}).values(), *disabled.values())
+            self._dbt_test_names[id(manifest)] = name_ambiguous_tests(
+                (node["unique_id"], node["name"]) for node in nodes
+            )
+        return self._dbt_test_names[id(manifest)].get(str(test.value), evaluation.check_name)
 
     def require_no_blocking_failure(self, asset: str) -> None:
         """Raise `UnwritableError` if a blocking asset check failed for the version that is about to be committed."""

@@ -242,7 +242,9 @@ def build_check_evaluation(
     for key in specs:
         check_names_by_asset.setdefault(key.asset_key, set()).add(key.name)
     check = result.resolve_target_check_key(check_names_by_asset)
-    return dg.AssetCheckEvaluation(check.asset_key, check.name, result.passed, severity=result.severity)
+    return dg.AssetCheckEvaluation(
+        check.asset_key, check.name, result.passed, metadata=result.metadata, severity=result.severity
+    )
 
 
 def is_blocking_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:

@@ -100,7 +100,7 @@ class _TableInspector:
         own = identify_relation(self._adapter, node)
         relation = request.relation or own
         failure = TableResponse(relation, f"Cannot find {relation.name} with the dbt target {own.target}.")
-        if relation.warehouse != own.warehouse:
+        if not relation.is_in_warehouse_of(own):
             return failure
         # Another database may exist, although this connection can't see it.
         failure = replace(failure, is_missing=relation.database.casefold() == own.database.casefold())
