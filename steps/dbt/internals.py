@@ -52,6 +52,8 @@ REQUIRED_DBT_APIS: Final = {
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
         "MicrobatchModelRunner.execute(self, model, ...)",
         "MicrobatchModelRunner.get_batches(self, model)",
+        "RunTask.before_run(self, ...)",
+        "RunTask.after_run(self, ...)",
     ),
     "dbt.task.runnable": (
         "GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",
@@ -77,6 +79,7 @@ REQUIRED_DBT_APIS: Final = {
         "SQLAdapter.list_relations(self, database, schema)",
         "SQLAdapter.connection_named(self, name, query_header_context)",
         "SQLConnectionManager.add_select_query(self, sql)",
+        "SQLConnectionManager.add_query(self, sql, ...)",
         "SQLConnectionManager.begin(self)",
         "SQLConnectionManager.commit(self)",
         "SQLConnectionManager.rollback_if_open(self)",

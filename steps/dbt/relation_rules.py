@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import InputRelation, RelationsResponse, RelationWrite
-from comity.node.client.stored_data_schemas import Protection, Relation, RelationBuild
+from comity.node.client.stored_data_schemas import EXPORT_PROTECTION, Protection, Relation, RelationBuild
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName
@@ -38,7 +38,7 @@ def describe_build(
 
 def _iter_protections(permitted: PermittedOutput, names: list[str]) -> Iterator[Protection]:
     if permitted.export is not None:
-        yield Protection("rule", "its status as an export")
+        yield EXPORT_PROTECTION
     if permitted.has_allowlist:
         yield Protection("rule", "its allowlist")
     allowed = find_allowed_columns(names, permitted, fold_case)
