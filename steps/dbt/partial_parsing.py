@@ -42,5 +42,8 @@ def _is_current(file: Any, saved: Any, manifest: Any) -> bool:
     if not file.contents or not hasattr(saved, "macros"):
         return True
     code = [manifest.macros[name].macro_sql for name in saved.macros if name in manifest.macros]
-    code += [manifest.nodes[name].raw_code for name in saved.nodes if name in manifest.nodes]
+    for name in saved.nodes:
+        # A disabled model can have an enabled one's ID, and a documentation file lists the nodes that use it.
+        nodes = (manifest.nodes.get(name), *manifest.disabled.get(name, ()))
+        code += [node.raw_code for node in nodes if node is not None and node.file_id == saved.file_id]
     return all(text in file.contents for text in code)

@@ -117,6 +117,22 @@ def test_edited_yaml_runs_although_its_timestamp_is_unchanged(shop):
     assert ("after_edit",) in shop.query("show tables")
 
 
+def test_unchanged_project_with_a_variant_for_each_adapter_builds_twice(shop):
+    shop.start()
+    shop.write("models/duckdb", events="select 1 as id")
+    shop.write("models/bigquery", events="{{ config(enabled=false) }} select 2 as id")
+    shop.write("models/snowflake", events="{{ config(enabled=false) }} select 3 as id")
+    shop.write(reader=select("events"))
+    (shop.folder / "models/docs.md").write_text("{% docs reader %} Reads the events. {% enddocs %}")
+    (shop.folder / "models/reader.yml").write_text(
+        "models: [{name: reader, description: '{{ doc(\"reader\") }}'}]"
+    )
+    shop.dbt("run", "-s", "+reader").expect(0)
+    saved = (shop.folder / "target/partial_parse.msgpack").read_bytes()
+    shop.dbt("run", "-s", "+reader").expect(0)
+    assert (shop.folder / "target/partial_parse.msgpack").read_bytes() == saved
+
+
 def find_deferred_intent(shop, **variables):
     """Return the intent that the model `approved` waits for. An approval applies to exactly one intent."""
     report = shop.dbt("--json", "--wait", "0", "build", "--select", "approved", **variables).expect(1).report
