@@ -30,10 +30,19 @@ class BuiltRelation(EngineRows):
 
     bookkeeping_columns: Collection[str] = ()
     """The columns that dbt or its adapter adds, which are allowed even if the permit doesn't list them."""
+    traced_columns: Collection[str] | None = None
+    """As in `DbtModel`."""
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         dbt_columns = {name: "" for name in self.names if self.fold_name(name) in self.bookkeeping_columns}
-        return dbt_columns | super().get_allowed_columns(permitted)
+        allowed = super().get_allowed_columns(permitted)
+        return dbt_columns | {name: allowed[name] for name in allowed if not self._is_untraced(name)}
+
+    def _is_untraced(self, name: str) -> bool:
+        """Check whether a hook added a column. A timestamp is exempt, because hooks often record the load time."""
+        if self.traced_columns is None or self.fold_name(name) in self.traced_columns:
+            return False
+        return not self.types[name].lower().startswith("timestamp")
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
         """Raise an error if any of the given columns, which the permit withholds, contains a non-null value.
@@ -141,4 +150,5 @@ def open_relation(
         else SqlCheckedRows(model.engine, model.stored_rows, origin, model.plain_sql)
     )
     relation.bookkeeping_columns = model.bookkeeping_columns
+    relation.traced_columns = model.traced_columns
     return relation

@@ -26,6 +26,7 @@ from comity.node.sql_tracing.dbt_support import (
 )
 from comity.node.sql_tracing.selected_columns import find_names_read_with_table
 from comity.steps.dbt.adapters import BigQueryEngine, ClickHouseEngine, RemoteEngine, create_dbt_engine
+from comity.steps.dbt.hook_inserts import forbid_hook_inserts
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.relations import build_name_pattern, identify_relation
 from comity.steps.engines.engine_base import ASCII_LOWERCASE_TABLE, HAS_ROW_SECURITY, Engine
@@ -54,6 +55,8 @@ class DbtModel:
         self._context = context
         self.id: str = node.unique_id
         self.has_run_pre_hooks, self._are_hooks_postponed = False, False
+        self.traced_columns: set[str] | None = None
+        """The case-folded columns that no post-hook has added, if an added one could be a copy of a protected one."""
 
     @functools.cached_property
     def settings(self) -> ModelSettings:
@@ -400,6 +403,13 @@ class DbtModel:
             yield is_valid
         finally:
             self._are_hooks_postponed = False
+
+    def forbid_hook_inserts(self) -> None:
+        error = self.build_dbt_error(
+            "Comity: A post-hook would add rows that cannot be checked, because the permit filters rows by a column"
+            " that is withheld or masked. Add those rows in the model's query instead."
+        )
+        forbid_hook_inserts(self.node, self._context, error)
 
     def run_pre_hooks(self) -> None:
         """Run the model's pre-hooks now, because its query may depend on them, and keep dbt from running them again."""

@@ -30,10 +30,12 @@ from comity.node.sql_tracing.dbt_support import (
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import (
     PSEUDONYM,
+    ROW_FILTERS,
     VALUE_OBLIGATIONS,
     ColumnObligation,
     parse_obligation_option,
 )
+from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.dbt.self_test import DROP, SEARCH, UPLOAD, SelfTest
 from comity.steps.enforcement.column_names import (
@@ -86,6 +88,8 @@ def restrict_model_query(
     """
     withholding, placeholders = plan_model_restriction(model, permitted, self_test or SelfTest())
     withheld, engine, names = withholding.columns, model.engine, sorted(withholding.query_columns)
+    if names and model.has_post_hooks:
+        _limit_post_hooks(model, permitted, withholding)
     if not withheld and not permitted.obligations:
         if needs_explicit_columns(model, permitted):
             model.sql, _, _ = _build_plain_query(model, permitted, ())
@@ -225,6 +229,21 @@ def _build_temp_table_query(
     engine.temporaries.append(table)
     removed = restricted_query.count_removed_rows(table)
     return f"select * from {table}", removed, restricted_query.build_enum_warnings(model.name)
+
+
+def _limit_post_hooks(model: DbtModel, permitted: PermittedOutput, withholding: ModelWithholding) -> None:
+    """Disallow the rows and columns that a hook could add, if the built table wouldn't show whether they comply."""
+    engine = model.engine
+    types = engine.get_column_types(model.subquery)
+    hidden = find_replaced_columns(types, permitted).union(withholding.columns)
+    if permitted.obligations:
+        _, changes, _ = plan_restriction(engine, types, permitted)
+        if any(change.code in ROW_FILTERS and change.column in hidden for change in changes):
+            model.forbid_hook_inserts()
+    if (hidden or permitted.withheld_keys) and not permitted.columns:
+        stored = open_relation(model) if model.will_add_to_existing_table() else None
+        kept = stored.list_non_empty_columns(stored.names) if stored is not None else []
+        model.traced_columns = {*map(engine.fold_case, (*types, *kept)), *model.bookkeeping_columns}
 
 
 def require_supported_permit(model: DbtModel, permitted: PermittedOutput) -> None:

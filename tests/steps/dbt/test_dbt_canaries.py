@@ -56,6 +56,7 @@ def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
 
 
 def test_model_hooks_run_when_dbt_passes_extra_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
+    from dbt.clients.jinja import MacroStack
     from dbt.task.run import ModelRunner
 
     def newer(
@@ -63,13 +64,16 @@ def test_model_hooks_run_when_dbt_passes_extra_arguments(monkeypatch: pytest.Mon
     ) -> Any:
         """As dbt 1.12 builds a model."""
         said.append(model.unique_id)
+        context["context_macro_stack"].push("macro.dbt.materialization_table_default")
         return manifest
 
     said: list[str] = []
     monkeypatch.setattr(ModelRunner, "_execute_model", newer)
     replace_again(monkeypatch, said)
-    runner, node = SimpleNamespace(adapter=None), SimpleNamespace(unique_id="model.a.b")
-    assert ModelRunner._execute_model(runner, None, None, node, {}, None, "manifest") == "manifest"
+    runner = SimpleNamespace(adapter=None)
+    node = SimpleNamespace(unique_id="model.a.b", get_materialization=lambda: "table")
+    context = {"context_macro_stack": MacroStack()}
+    assert ModelRunner._execute_model(runner, None, None, node, context, None, "manifest") == "manifest"
     assert said == ["before", "model.a.b", "after"]
 
 
