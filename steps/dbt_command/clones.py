@@ -36,6 +36,14 @@ CLONE_REFUSAL: Final = (
     "Cannot run `dbt clone` outside a preview, because it copies tables without recording them. Use `comity dbt"
     " build`, or set COMITY_PREVIEW."
 )
+_UPDATABLE_VIEW_SQL: Final = """
+select pg_get_viewdef(oid) from pg_class
+where oid = to_regclass({name}) and relkind = 'v' and pg_relation_is_updatable(oid, false) <> 0
+"""
+_READ_ONLY_VIEW_SQL: Final = (
+    "begin; create or replace view {name} as select * from ({query}) as original; commit"
+)
+"""PostgreSQL doesn't pass writes through a view of a subquery."""
 
 
 class CloneCheck:
@@ -97,6 +105,17 @@ class CloneCheck:
             return None
         message = f"Cannot clone {node.name}. {problem} Build the model in the preview, or pass --exclude {node.name}."
         return build_refusal(CodedReason("relation_mismatch", message=message))
+
+    def make_read_only(self, node: Any) -> None:
+        """Keep hooks from writing through a clone. On PostgreSQL it is a view, which passes writes to the original."""
+        adapter = self._task.adapter
+        if adapter.type() != "postgres" or node.unique_id not in self._task.relations:
+            return
+        with adapter.connection_named(node.unique_id):
+            model = DbtModel(adapter, node, {})
+            name = model.engine.quote_literal(model.name)
+            for query in model.engine.fetch_first_column(_UPDATABLE_VIEW_SQL.format(name=name)):
+                adapter.execute(_READ_ONLY_VIEW_SQL.format(name=model.name, query=query.rstrip(";")))
 
     def _explain_destination(self, destination: Relation) -> str:
         if any(destination.is_same(source) for source in self._sources):

@@ -21,7 +21,7 @@ from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import GOVERNED_VARIABLE
 from comity.steps.dbt_command.clones import CLONE_REFUSAL, CloneCheck
 from comity.steps.dbt_command.decision import CommandOptions, find_preview
-from comity.steps.dbt_command.deferral import DbtDeferral, adopt_deferred_inputs
+from comity.steps.dbt_command.deferral import DbtDeferral, adopt_deferred_inputs, require_development_target
 from comity.steps.dbt_command.governed_run import GovernedRun
 from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
@@ -34,6 +34,7 @@ UNCHANGED_COMMANDS: Final = (
 """The commands that build no models. Any other command, including one that a later dbt adds, is refused."""
 
 _ADDITIONAL_APIS: Final = {
+    "dbt.config.profile": ("read_profile(profiles_dir)",),
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
     "dbt.task.runnable": (
@@ -129,13 +130,13 @@ class _CommandHooks:
                 node = resolve_project_node(self._home, task.project.root, notebook=False)
                 options = CommandOptions(node, **self._options)
                 self._run_id = task.invocation_id
+                deferral = DbtDeferral(arguments["self"])
                 # `dbt retry` repeats whichever command ran last.
                 if isinstance(arguments["self"], import_module("dbt.task.clone").CloneTask):
-                    self._clones = CloneCheck(
-                        task, DbtDeferral(arguments["self"]), self._code[-1], options, stack
-                    )
+                    self._clones = CloneCheck(task, deferral, self._code[-1], options, stack)
                 else:
-                    adopt_deferred_inputs(task, DbtDeferral(arguments["self"]), options)
+                    require_development_target(task, deferral, options)
+                    adopt_deferred_inputs(task, deferral, options)
                     self._run = GovernedRun(task, options)
                     self._run.begin(self._code[-1], stack)
             except ConfigError as exc:
@@ -157,8 +158,13 @@ class _CommandHooks:
         """Run and record one of dbt's nodes, or fail it as dbt would, so that it appears in `run_results.json`."""
         runner: Any = arguments["self"]
         started_at, timing = time.time(), list[object]()
-        if self._clones is not None and (error := self._clones.find_stop(runner.node)):
-            return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)
+        if self._clones is not None:
+            if error := self._clones.find_stop(runner.node):
+                return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)
+            result = original()
+            if str(result.status) == "success":
+                self._clones.make_read_only(runner.node)
+            return result
         if self._run is None or _is_batch(runner):
             return original()
         if (error := self._run.find_stop(runner.node)) is None:

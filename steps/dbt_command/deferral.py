@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Iterable
 from functools import cached_property
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from comity.node.client import NodeError
 from comity.node.client.local_node import LOCAL_ENVIRONMENT, LocalNode
@@ -22,6 +24,8 @@ from comity.steps.dbt_command.parsing import DEFER_OPTION
 from comity.steps.dbt_command.stored_project import adopt
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.node_access.node_location import create_node_client
+
+_PRODUCTION_TARGETS: Final = ("prod", "prd", "production")
 
 
 class DbtDeferral:
@@ -40,6 +44,19 @@ class DbtDeferral:
         stand_ins = (getattr(node, "defer_relation", None) for node in self._task.manifest.nodes.values())
         return [identify_relation(adapter, stand_in) for stand_in in stand_ins if stand_in]
 
+    def find_production_sign(self, destinations: Iterable[Relation]) -> str:
+        """Explain why the task's target seems to be production, or return an empty string."""
+        flags = self._task.args
+        config = self._task.config
+        profiles = import_module("dbt.config.profile").read_profile(flags.PROFILES_DIR)
+        has_other_targets = len(profiles[config.profile_name]["outputs"]) > 1
+        if has_other_targets and config.target_name.lower() in _PRODUCTION_TARGETS:
+            return f"the target is named {config.target_name}"
+        for destination in destinations if self.is_enabled else ():
+            if any(map(destination.is_same, self.relations)):
+                return f"{destination.name} is one of the tables in the --state manifest"
+        return ""
+
     def list_options(self) -> list[str]:
         """List the options with which another dbt process resolves each model to the same table."""
         flags, config = self._task.args, self._task.config
@@ -52,6 +69,17 @@ class DbtDeferral:
             f"{DEFER_OPTION}{(state.project_root / state.state_path).resolve()}",
             *(["--favor-state"] if flags.FAVOR_STATE else []),
         ]
+
+
+def require_development_target(task: DbtTask, deferral: DbtDeferral, options: CommandOptions) -> None:
+    """Raise `ConfigError` if a local node, which doesn't know production's tables, seems about to replace them."""
+    if not (isinstance(options.node, LocalNode) and options.node.ruled and task.relations):
+        return
+    if sign := deferral.find_production_sign(task.relations.values()):
+        raise ConfigError(
+            f"A local node enforces unpublished rules, so it must not build production, but {sign}. Pass a"
+            " development --target, or unset COMITY_LOCAL."
+        )
 
 
 def adopt_deferred_inputs(task: DbtTask, deferral: DbtDeferral, options: CommandOptions) -> None:

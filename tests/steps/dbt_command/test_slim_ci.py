@@ -12,6 +12,7 @@ import pytest
 from command_line import run_comity
 from dbt_commands import DbtCommand
 from dbt_shop import POLICY, select
+from postgresql_server import run_postgresql
 from study_coalitions import build_policy_toml
 
 pytestmark = pytest.mark.slow
@@ -124,6 +125,38 @@ def test_local_node_adopts_deferred_tables_with_their_classes(shop):
         shop.query("create table ci.people as from prod.people; delete from prod.people where id = 2")
         assert "adopted people" in build("--favor-state").expect(0, feed="success").output
         assert shop.query("from ci.feed") == [(1,), (3,)]
+
+        DbtCommand(shop.folder, "run", "-s", "+feed", "--target", "prod", **local).expect(2)
+        profiles = shop.folder / "profiles.yml"
+        profiles.write_text(profiles.read_text().replace('"prod": {', '"live": {'))
+        build("--target", "live").expect(2)
+        assert shop.query("from prod.people where id = 2") == []
     finally:
         program = Path(sys.prefix, "bin/comity")
         subprocess.run([program, "node", "stop"], cwd=shop.folder, env=os.environ | local, check=False)
+
+
+def test_hook_cannot_write_to_production_through_a_clone(shop):
+    shop.start()
+    shop.write(
+        log="{{ config(materialized='table') }} select 1 as id",
+        report="{{ config(post_hook='insert into {{ target.schema }}.log values (2)') }} select 1 as id",
+    )
+    with run_postgresql("UTC") as url:
+        login = {"type": "postgres", "host": url.partition("host=")[2], "port": 5432, "dbname": "postgres"}
+        outputs = {
+            name: login | {"user": "comity", "password": "", "schema": name} for name in ("prod", "ci")
+        }
+        (shop.folder / "profiles.yml").write_text(
+            json.dumps({"shop": {"target": "prod", "outputs": outputs}})
+        )
+        shop.dbt("run", "-s", "log").expect(0)
+        shutil.copytree(shop.folder / "target", shop.folder / "state")
+        shop.node.comity("preview", "start", "pr-1", "--class", "data-steward")
+
+        preview(shop, "clone --state state -s log").expect(0)
+        preview(shop, "run -s report").expect(1, report="error")
+        preview(shop, "run -s log").expect(0)
+        preview(shop, "run -s report").expect(0)
+        report = shop.node.comity("inspect", "log", "--dbt", shop.folder)
+    assert [entry["status"] for entry in report["assets"]] == ["matches"]
