@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from comity.node.client.reason_schemas import CodedReason
+from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.node.client.stored_data_schemas import InspectionStatus, PartitionName, Relation, WriteEvidence
 
 
@@ -73,6 +74,10 @@ class RememberedExport:
     partition: str = ""
     is_latest: bool = False
     """Whether the record is also the latest one of its partition."""
+    masked_columns: list[str] = field(default_factory=list[str])
+    """The case-folded columns whose values that build replaced."""
+    column_notes: list[ColumnAnnotationSpec] = field(default_factory=list[ColumnAnnotationSpec])
+    """The classes and source columns that the build declared, including those of withheld columns."""
 
 
 @dataclass(frozen=True, slots=True)

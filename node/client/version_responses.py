@@ -470,6 +470,10 @@ class InspectedAsset(TypedDict):
     """The partitions that have changed, violate the policy, or could not be read."""
     unchecked: list[str]
     """What could not be checked, such as list filters and sealed data."""
+    leftover_tables: list[str]
+    """The export's tables that still exist, although this project no longer builds them."""
+    current_status: InspectionStatus | None
+    """The worst result apart from those of `leftover_tables`, or null if only leftover tables were inspected."""
 
 
 class UnrecordedTable(TypedDict):

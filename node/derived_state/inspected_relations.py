@@ -11,6 +11,8 @@ from typing import Final
 
 import msgspec
 
+from comity.attestation.evaluation.claims import find_permitted_partition
+from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.adoption_schemas import (
     HookWrite,
     KnownRelations,
@@ -23,7 +25,7 @@ from comity.node.derived_state.replaced_versions import ReplacedVersion, describ
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.store.state_rows import RelationRow
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 HOOK_DIGESTS_MAX: Final = 16
 """The number of a table's recent hashes from which a hook's write may start, because jobs can overlap."""
@@ -73,7 +75,17 @@ def _describe_export(core: CoalitionCore, row: RelationRow, build: RelationBuild
         record=replace(describe_record(version), digest=_get_digest(row, version)),
         partition=version.body.partition,
         is_latest=bool(row.is_measured and latest and latest.body.generation == version.body.generation),
+        masked_columns=[each.column for each in build.protections if each.kind == "replaced"],
+        column_notes=list(_iter_column_notes(version)),
     )
+
+
+def _iter_column_notes(version: ReplacedVersion) -> Iterator[ColumnAnnotationSpec]:
+    for core, record in version.records:
+        permitted = find_permitted_partition(record.body, core.record_set.get)
+        for note in permitted.group.column_notes if permitted else ():
+            sources = [unescape_column_name(name) for name in (*note.sources, *note.copy_of)]
+            yield ColumnAnnotationSpec(unescape_column_name(note.name), list(note.classes), sources)
 
 
 def _find_version(core: CoalitionCore, row: RelationRow) -> ReplacedVersion | None:

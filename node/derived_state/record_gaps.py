@@ -247,6 +247,10 @@ def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites)
     return assets
 
 
+def is_known_view(core: CoalitionCore, version: Version) -> bool:
+    return _find_declared_sources(core, version, NO_KNOWN_WRITES) is not None
+
+
 def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
     """Return the sources that a view's project declares, or `None` if the version isn't known to be a view."""
     is_own = version.member == core.identity.member

@@ -23,7 +23,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import find_preview_credential, get_default_environment
 from comity.node.derived_state.exports import has_exact_entry
-from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap
+from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap, is_known_view
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.derived_state.stricter_rules import find_outdated_columns
@@ -44,6 +44,16 @@ def find_version_relation(core: CoalitionCore, version: Version) -> Relation | N
     if row is None or row.generation != body.generation:
         return None
     return msgspec.json.decode(row.relation, type=Relation)
+
+
+def is_known_table(core: CoalitionCore, version: Version) -> bool:
+    """Check whether dbt reported a partition's latest version as a relation that stores rows and not a query."""
+    state = core.coalitions.node_state
+    relation = find_version_relation(core, version) if state.is_available else None
+    if relation is None or is_known_view(core, version):
+        return False
+    row = state.find(RelationRow, version.header.realm, relation.key)
+    return row is not None and not msgspec.json.decode(row.build, type=RelationBuild).definition
 
 
 class RelationIndex:

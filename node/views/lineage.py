@@ -27,6 +27,7 @@ from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
 from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap, list_assets_with_gap
+from comity.node.derived_state.relations import is_known_table
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import list_latest_versions
 from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
@@ -174,20 +175,21 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
 def list_audit_mode_sources(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     """List the upstream assets that audit mode may have overwritten, if `version` could be a database view of them.
 
-    Most records don't distinguish a view from a table, so only files are ruled out.
+    Most records don't distinguish a view from a table, so only files and dbt's tables are ruled out. A version that
+    read an earlier version of its own asset doesn't depend on that version's sources any more.
     """
 
     def iter_possible_sources() -> Iterator[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
         queue, seen = [version], {version.id}
         for view in queue:
-            if view.body.content.bound_by not in ("table", "nothing"):
+            if view.body.content.bound_by not in ("table", "nothing") or is_known_table(core, view):
                 continue
             for source_id in view.body.inputs:
                 if source_id not in seen and (
                     source := core.record_set.get(source_id, MaterializationRecord)
                 ):
                     seen.add(source_id)
-                    if source.body.asset != version.body.asset:
+                    if source.body.asset not in (version.body.asset, view.body.asset):
                         queue.append(source)
                         yield core, source
 

@@ -6,7 +6,6 @@ through the node and not through the project.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -82,9 +81,18 @@ class ExportTables:
                 continue
             asset = assets.setdefault(export.asset, _describe_former_asset(export))
             selected = SelectedPartition(asset, export.partition, export.record, export=export)
+            selected.is_leftover = self._is_leftover(export)
             with selected.catch_read_errors():
                 selected.stored = self._project.dbt.open_export(table, export.record)
             yield selected
+
+    def _is_leftover(self, export: RememberedExport) -> bool:
+        """Check whether an export's model is gone, or now has another table in the same dbt target."""
+        dbt = self._project.dbt
+        if export.asset not in dbt.assets:
+            return True
+        current = dbt.tables.open_table(dbt.assets[export.asset]).relation
+        return current.target == export.relation.target and not current.is_same(export.relation)
 
     def list_unrecorded_tables(self) -> list[UnrecordedTable]:
         """List the tables and views in the exports' schemas that have classified columns but no record."""
@@ -97,29 +105,44 @@ class ExportTables:
                 self._skipped.append(SkippedAsset(asset=schema.name, partitions=0, why=why))
             relations = {replace(schema, identifier=name): names for name, names in response.tables.items()}
             unrecorded = {each: names for each, names in relations.items() if each.key not in recorded}
-            classified = self._find_classified_columns(assets, set[str]().union(*unrecorded.values()))
+            sensitive = self._find_sensitive_columns(assets, set[str]().union(*unrecorded.values()))
             for relation, names in sorted(unrecorded.items(), key=lambda entry: entry[0].name):
-                if columns := [name for name in names if name in classified]:
+                if columns := [name for name in names if name.casefold() in sensitive]:
                     found.append(UnrecordedTable(table=relation.name, columns=columns))
         return found
 
+    def _find_sensitive_columns(self, assets: Collection[str], columns: set[str]) -> set[str]:
+        """Return case-folded names that are classified, or that the exports mask or derive from classified columns."""
+        if not columns:
+            return set()
+        exports = [export for export in self._exports if export.asset in assets]
+        notes = [note for export in exports for note in export.column_notes]
+        for asset in filter(self._project.is_own_asset, assets):
+            notes += self._project.read_column_lineage(asset)[0]
+        classified = self._find_classified_columns(assets, columns.union(*(note.sources for note in notes)))
+        derived = [
+            note.name
+            for note in notes
+            if set(note.classes) - {PLAIN} or not classified.isdisjoint(map(str.casefold, note.sources))
+        ]
+        masked = [name for export in exports for name in export.masked_columns]
+        return classified.union(map(str.casefold, (*derived, *masked)))
+
     def _find_classified_columns(self, exports: Collection[str], columns: set[str]) -> set[str]:
-        """Return the columns whose names have a class in the exports or upstream of them."""
-        project, by_name = self._project, defaultdict[str, set[str]](set)
-        for column in columns:
-            by_name[column.casefold()].add(column)
+        """Return the case-folded names, among `columns` and others, that have a class in the exports or upstream."""
+        project = self._project
         # The sources of a deleted model are unknown.
         sources = exports if all(map(project.is_own_asset, exports)) else project.parents
         ordered = sorted(columns)
         requests = [ordered[first : first + COLUMNS_MAX] for first in range(0, len(ordered), COLUMNS_MAX)]
         classified: set[str] = set()
-        for asset in {*exports, *list_with_ancestors(project, sources)} if columns else ():
+        for asset in {*exports, *list_with_ancestors(project, sources)}:
             notes = project.read_column_lineage(asset)[0] if project.is_own_asset(asset) else ()
             names = [note.name for note in notes if set(note.classes) - {PLAIN}]
             with suppress(*DENIAL_ERRORS):
                 for request in requests:
                     names += project.client.find_column_classes(ColumnClassesRequest(asset, request)).classes
-            classified.update(*(by_name[name.casefold()] for name in names))
+            classified.update(map(str.casefold, names))
         return classified
 
 

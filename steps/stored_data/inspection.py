@@ -7,7 +7,7 @@ vote. The node displays the results, but decides nothing from them.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -127,9 +127,9 @@ class _Inspection:
     def build_report(
         self, left_out: list[SkippedAsset], unrecorded: list[UnrecordedTable]
     ) -> InspectionReport:
-        by_asset = defaultdict[SelectedAsset, list[InspectionResult]](list)
+        by_asset = defaultdict[SelectedAsset, dict[SelectedPartition, InspectionResult]](dict)
         for selected, result in self.results.items():
-            by_asset[selected.asset].append(_add_table_name(result, selected))
+            by_asset[selected.asset][selected] = _add_table_name(result, selected)
         left_out += [
             SkippedAsset(asset=asset.display_name, partitions=0, why=reason)
             for asset, reason in self.skipped.items()
@@ -163,7 +163,8 @@ def _add_table_name(result: InspectionResult, selected: SelectedPartition) -> In
     if selected.export is None:
         return result
     reason = result.reason or f"{INSPECTION_LABELS[result.status]}."
-    return replace(result, reason=f"Table {selected.export.relation.describe()}: {reason}")
+    label = "Leftover table" if selected.is_leftover else "Table"
+    return replace(result, reason=f"{label} {selected.export.relation.describe()}: {reason}")
 
 
 def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction) -> InspectionResult:
@@ -307,7 +308,13 @@ def _describe_column_changes(added: Sequence[str], removed: Sequence[str]) -> st
     return " ".join(f"{verb} columns: {format_column_names(names)}." for verb, names in changes if names)
 
 
-def _summarize(asset: SelectedAsset, results: Sequence[InspectionResult]) -> InspectedAsset:
+def _summarize(
+    asset: SelectedAsset, inspected: Mapping[SelectedPartition, InspectionResult]
+) -> InspectedAsset:
+    results = inspected.values()
+    current: list[InspectionStatus] = [
+        result.status for each, result in inspected.items() if not each.is_leftover
+    ]
     worst = max(results, key=lambda result: _SEVERITY.index(result.status))
     failures = [result for result in results if result.status in FAILED_INSPECTIONS]
     failed = list(dict.fromkeys(result.partition for result in failures if result.partition))
@@ -324,4 +331,6 @@ def _summarize(asset: SelectedAsset, results: Sequence[InspectionResult]) -> Ins
         partitions=len({result.partition for result in results}),
         failed_partitions=failed,
         unchecked=list(dict.fromkeys(item for result in results for item in result.unchecked)),
+        leftover_tables=[each.export.relation.name for each in inspected if each.export and each.is_leftover],
+        current_status=max(current, key=_SEVERITY.index, default=None),
     )

@@ -99,6 +99,7 @@ class SelectedPartition:
         problem: Why the data couldn't be read, or an empty string.
         is_missing: Whether that is because nothing is stored.
         export: The table that is inspected, if it was found through the node and not through the project.
+        is_leftover: Whether the project no longer builds that table.
     """
 
     asset: SelectedAsset
@@ -108,6 +109,7 @@ class SelectedPartition:
     problem: str = ""
     is_missing: bool = False
     export: RememberedExport | None = None
+    is_leftover: bool = False
 
     @property
     def name(self) -> PartitionName:

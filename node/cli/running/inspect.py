@@ -95,7 +95,7 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
         (
             escape_inline(entry["asset"]),
             entry["partitions"],
-            INSPECTION_LABELS[entry["status"]],
+            INSPECTION_LABELS[entry["status"]] + ("" if entry["current_status"] else " (leftover)"),
             _format_details(entry),
         )
         for entry in report["assets"]
@@ -109,14 +109,22 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
                 f" ({format_truncated_list(table['columns'])}). Drop it, or move it to a private schema."
             )
         )
-    statuses = {entry["status"] for entry in report["assets"]}
+    for entry in report["assets"]:
+        for name in entry["leftover_tables"]:
+            out.print(
+                escape_inline(
+                    f"Warning: This project no longer builds {name}, but its readers may still have access."
+                    " Drop it, unless another project or job builds it."
+                )
+            )
+    statuses = {entry["current_status"] for entry in report["assets"]}
     if "violates" in statuses:
         out.print(
             f"If an asset's own data violates the policy, {rebuild}. Check who has read the data since."
         )
     if "unreadable" in statuses:
         out.print(f"If an asset's data is missing or damaged, restore it, or {rebuild}.")
-    if changed := [entry["asset"] for entry in report["assets"] if entry["status"] == "changed"]:
+    if changed := [entry["asset"] for entry in report["assets"] if entry["current_status"] == "changed"]:
         out.print(
             f"If an asset has changed, {rebuild}. If the change was intended, end any audit mode and record it with:"
         )

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from command_line import run_comity
 from dbt_shop import MASKED, select
 from study_coalitions import build_policy_toml
 
@@ -70,6 +71,12 @@ def test_former_export_tables_are_inspected_until_they_are_dropped(shop):
 
     assets, report = inspect(shop, 0)
     assert assets.keys() == {"customers", "feed", "history", "repeat_buyers"}
+    assert {name: (entry["leftover_tables"], entry["current_status"]) for name, entry in assets.items()} == {
+        "customers": ([], "matches"),
+        "feed": (["shop.main.feed"], None),
+        "history": (["shop.main.history"], None),
+        "repeat_buyers": (["shop.main.repeat_buyers"], "matches"),
+    }
     assert report["unrecorded_tables"] == [{"table": "shop.main.copy", "columns": ["work_email"]}]
     inspect(shop, 1, "feed", "--fail-on-unrecorded")
 
@@ -81,9 +88,47 @@ def test_former_export_tables_are_inspected_until_they_are_dropped(shop):
         "repeat_buyers": "changed",
     }
 
+    result = run_comity("inspect", "*", "--dbt", shop.folder, "--home", shop.node.home, status=1)
+    assert "comity adopt" not in result.output
+    assert "comity dbt build" not in result.output
+
     shop.query("drop table feed; drop table repeat_buyers; drop table history")
     shop.query("update repeat_buyers set email = 'a@example.org'", "dev")
     assert shop.inspect(1) == {"customers": "matches", "repeat_buyers": "violates"}
+
+
+def test_unrecorded_copies_are_found_by_the_column_names_of_the_export(shop):
+    entry = 'outgoing\nkeep = ["id"]\nmask = ["contact", "area"]'
+    shop.start(policy=build_policy_toml({"*/feed": entry, "*/**": "internal"}, more=CLASSES))
+    columns = "id, email as contact, region as area, upper(email) as login, id + 1 as next_id"
+    shop.write(feed=f"select {columns} from {{{{ ref('customers') }}}}")
+    shop.dbt("build", "-s", "+feed").expect(0)
+    shop.query(f"create table backup as select {columns.replace('contact', 'Contact')} from customers")
+    expected = [{"table": "shop.main.backup", "columns": ["Contact", "area", "login"]}]
+    assert inspect(shop, 1, "feed", "--fail-on-unrecorded")[1]["unrecorded_tables"] == expected
+
+    (shop.folder / "models/feed.sql").unlink()
+    shop.harness.change_policy("home", [shop.node], build_policy_toml({"*/**": "internal"}, more=CLASSES), "")
+    assert inspect(shop, 1, "feed", "--fail-on-unrecorded")[1]["unrecorded_tables"] == expected
+
+
+def test_only_views_are_warned_about_sources_in_audit_mode(shop):
+    def list_warned():
+        names = ("staged", "growing", "report")
+        return [name for name in names if shop.node.comity("why", name)["audit_mode_sources"]]
+
+    shop.start()
+    shop.write(
+        staged=select("customers", materialized="view"),
+        growing=select("staged", materialized="incremental"),
+        report=select("growing", materialized="view"),
+    )
+    shop.dbt("build", "-s", "+report").expect(0)
+    for action in ("start", "end"):
+        run_comity("audit-mode", action, "customers", "--home", shop.node.home)
+    assert list_warned() == ["staged"]
+    shop.dbt("build", "-s", "+report").expect(0)
+    assert list_warned() == []
 
 
 def test_adoption_fails_on_a_violating_export_only_on_request(shop):
