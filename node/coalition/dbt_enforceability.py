@@ -81,7 +81,7 @@ def _check_obligations(
     applicable = [
         (obligation, columns)
         for obligation in obligations
-        if (columns := _list_target_columns(table, rule, obligation))
+        if (columns := list_target_columns(table, rule, obligation))
         or obligation.code not in VALUE_OBLIGATIONS
     ]
     is_plain = not uses_python(
@@ -104,7 +104,7 @@ def _check_obligations(
                 yield name, explain_unsupported_column(model, change, None if kind == "unlisted" else kind)
 
 
-def _list_target_columns(table: DbtTable, rule: AssetRule, obligation: Obligation) -> list[str]:
+def list_target_columns(table: DbtTable, rule: AssetRule, obligation: Obligation) -> list[str]:
     """Return the columns that an obligation lists, or the table's documented columns that have its class."""
     data_class = obligation.parameters.get("class")
     return list_obligation_columns(obligation, rule) or [

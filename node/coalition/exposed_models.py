@@ -1,10 +1,11 @@
-"""Reports the dbt models that an external exposure reads, although the policy doesn't say whether they are exports."""
+"""Reports the undecided dbt models that an external exposure reads, or that are in a schema of exports."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
+from comity.node.coalition.export_neighbors import find_export_neighbors
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.personal_column_names import detect_personal_columns
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
@@ -26,13 +27,18 @@ def find_exposed_models(
 ) -> Iterator[FileWarning]:
     """Check each table of a dbt manifest, given the exposures that read it by unique ID."""
     entries = PolicyEntryIndex(source.policy.list_entries(), member)
-    for table in tables:
-        if table.id in exposures and not table.id.startswith("source."):
-            index = entries.find_matching_entry(entries.to_asset_id(table.asset))
-            entry = None if index is None else entries.rules[index]
+    models = [table for table in tables if not table.id.startswith("source.")]
+    rules: dict[str, AssetRule | None] = {}
+    for table in models:
+        index = entries.find_matching_entry(entries.to_asset_id(table.asset))
+        rules[table.asset] = None if index is None else entries.rules[index]
+    schemas = {table.asset: table.schema for table in models}
+    neighbors = find_export_neighbors(rules, schemas) if source.policy.closed else {}
+    for table in models:
+        if reason := describe_outside_exposure(exposures.get(table.id, {})) or neighbors.get(table.asset):
             names = [*table.columns, *re.findall(r"\w+", table.sql)]
             name = unescape_asset_names(table.asset)
-            for warning in check_exposed_model(source, name, entry, exposures[table.id], names):
+            for warning in check_exposed_model(source, name, rules[table.asset], reason, names):
                 yield warning | {"model": table.id, "model_column": ""}
 
 
@@ -40,11 +46,10 @@ def check_exposed_model(
     source: PolicySource,
     name: str,
     entry: AssetRule | None,
-    exposures: Mapping[str, bool],
+    reason: str,
     columns: Iterable[str],
 ) -> Iterator[FileWarning]:
-    """Yield a warning if a model has an external exposure, and no entry decides whether the model is an export."""
-    reason = describe_outside_exposure(exposures)
+    """Yield a warning if a model looks like an export for `reason`, and no entry decides whether it is one."""
     if not reason or (entry is not None and is_export_entry(entry)):
         return
     if entry is None or not is_explicit_export_decision(entry):

@@ -517,8 +517,13 @@ def _format_entries(
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
         notable = [proposal for proposal in notable if proposal.is_outgoing]
     covered, outside = {proposal.table.asset for proposal in notable}, set(external).difference(written)
-    cover = _list_folder_paths if is_closed else _iter_covering_patterns
-    others = [*cover(written, outside)] if written else ["**"]
+    export_folders = _list_export_folders(covered, {*written, *outside}) if is_closed else set[str]()
+    paths = (
+        _list_folder_paths(written, outside, export_folders)
+        if is_closed
+        else _iter_covering_patterns(written, outside)
+    )
+    others = [*paths] if written else ["**"]
     prefixes = [
         prefix for prefix in EXPORT_PREFIXES if not any(name.startswith(f"{prefix}/") for name in outside)
     ]
@@ -542,6 +547,11 @@ def _format_entries(
         if reason := suggest_export(path) if is_closed else "":
             entries.append(
                 f"# The assets under this path are probably exports ({reason}).\n"
+                f"{_format_basic_entry(path, 'outgoing')}"
+            )
+        elif path in export_folders:
+            entries.append(
+                "# All assets under this path are exports, so a new one is denied until it has an allowlist.\n"
                 f"{_format_basic_entry(path, 'outgoing')}"
             )
         elif is_closed and path in written:
@@ -637,11 +647,19 @@ def _format_basic_entry(path: str, data_class: str = "internal") -> str:
     return f'[[assets]]\npattern = {quote_toml_string(f"*/{path}")}\ndata_class = "{data_class}"\n'
 
 
-def _list_folder_paths(written: Collection[str], external: Collection[str]) -> Iterator[str]:
+def _list_export_folders(exports: set[str], assets: set[str]) -> set[str]:
+    """Return a wildcard pattern for each folder (asset key prefix) that contains only exports."""
+    mixed = {folder for name in assets - exports for folder in _list_folders(name)}
+    return {f"{folder}**" for name in exports for folder in _list_folders(name) if folder not in mixed}
+
+
+def _list_folder_paths(
+    written: Collection[str], external: Collection[str], export_folders: Collection[str]
+) -> Iterator[str]:
     """Yield the wildcard patterns that cover whole folders (asset key prefixes) in a generated policy.
 
-    There is one pattern for each folder that looks like it contains exports, and one for each top-level folder. No
-    pattern matches an asset in `external`, which lists the assets that the project only reads.
+    There is one pattern for each folder that looks like it contains exports or is in `export_folders`, and one for each
+    top-level folder. No pattern matches an asset in `external`, which lists the assets that the project only reads.
 
     If a folder has a pattern that covers its subfolders, a subfolder gets its own pattern only if it looks like it
     contains exports. This way, changing the folder's data class to `outgoing` covers the other subfolders too.
@@ -649,17 +667,20 @@ def _list_folder_paths(written: Collection[str], external: Collection[str]) -> I
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}
     exports, others = set[str](), set[str]()
+    outermost = set[str]()
     for name in written:
         folders = _list_folders(name)
         free = [f"{folder}**" for folder in folders if folder not in with_external]
         parent = "".join(folders[-1:])
         exports.update([path for path in free if suggest_export(path)][:1])
+        outermost.update([path for path in free if path in export_folders or suggest_export(path)][:1])
         if free:
             others.add(free[0])
         elif external:
             others.add(name if parent in external_parents else f"{parent}*")
     yield from sorted(exports)
-    yield from sorted(others - exports)
+    yield from sorted(outermost - exports)
+    yield from sorted(others - exports - outermost)
     if not external:
         yield "**"
 

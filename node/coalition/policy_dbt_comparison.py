@@ -34,6 +34,7 @@ from comity.node.coalition.ineffective_declarations import (
     PolicyDbtDifference,
     format_model_label,
 )
+from comity.node.coalition.masked_dbt_tests import ColumnTest, find_masked_tests, iter_column_tests
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.node_dir.private_files import read_file
@@ -62,6 +63,7 @@ class DbtProject:
     tables: list[DbtTable]
     declarations: list[DbtDeclaration]
     exposures: dict[str, dict[str, bool]]
+    tests: list[ColumnTest]
 
 
 def read_dbt_project(path: Path) -> DbtProject:
@@ -79,7 +81,10 @@ def read_dbt_project(path: Path) -> DbtProject:
     try:
         manifest = msgspec.json.decode(data)
         return DbtProject(
-            list_dbt_tables(manifest), read_dbt_declarations(manifest), find_dbt_exposures(manifest)
+            list_dbt_tables(manifest),
+            read_dbt_declarations(manifest),
+            find_dbt_exposures(manifest),
+            list(iter_column_tests(manifest)),
         )
     except msgspec.DecodeError as exc:
         raise ConfigError(f"{file} is not a dbt manifest, because it is not valid JSON: {exc}") from exc
@@ -124,7 +129,9 @@ def compare_with_dbt(
         differences += _find_columns_missing_from_contracts(index, rule, group)
         for table in group:
             asset = entries.to_asset_id(table.asset)
-            differences += _find_obligation_problems(index, rule, table, asset, obligations.get(index, ()))
+            differences += _find_obligation_problems(
+                index, rule, table, asset, obligations.get(index, ()), project.tests
+            )
     checker = DeclarationChecker(policy, project.declarations, member, other_assets)
     reported = {
         (difference.model, difference.column) for difference in differences if difference.key[-1] == "columns"
@@ -247,7 +254,12 @@ def _group_obligations_by_entry(source: PolicySource) -> dict[int, list[RuleObli
 
 
 def _find_obligation_problems(
-    index: int, rule: AssetRule, table: DbtTable, asset: str, demands: Iterable[RuleObligation]
+    index: int,
+    rule: AssetRule,
+    table: DbtTable,
+    asset: str,
+    demands: Iterable[RuleObligation],
+    tests: Sequence[ColumnTest],
 ) -> Iterator[PolicyDbtDifference]:
     """Check a table against those of its entry's obligations whose rules can match the table's asset."""
     obligations = [
@@ -261,6 +273,8 @@ def _find_obligation_problems(
     for column, message in list_enforcement_problems(table, rule, obligations):
         hint = "change the model or this entry"
         yield PolicyDbtDifference(("assets", index), "dbt_not_enforceable", message, hint, table.id, column)
+    for column, message, hint in find_masked_tests(table, rule, obligations, tests):
+        yield PolicyDbtDifference(("assets", index), "dbt_test_masked", message, hint, table.id, column)
 
 
 def _find_group_size_problems(

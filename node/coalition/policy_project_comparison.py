@@ -13,6 +13,7 @@ from functools import cached_property
 from comity.attestation.policy.exports import get_export_settings
 from comity.node.client.export_detection import ProjectAsset, detect_export
 from comity.node.client.problems import format_truncated_list
+from comity.node.coalition.export_neighbors import find_export_neighbors
 from comity.node.coalition.exposed_models import check_exposed_model
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
@@ -25,6 +26,7 @@ from comity.node.derived_state.export_entries import (
     is_internal_wildcard,
     is_retired,
 )
+from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
@@ -76,12 +78,13 @@ class ProjectComparison:
             )
             message = f"{name} has no policy entry of its own, but {reason}"
             yield build_file_warning(self._document.source, "asset_unclassified", message, hint)
+        schemas = {name: table.schema for name, table in self._tables.items()}
+        neighbors = find_export_neighbors(self._entries, schemas) if self._policy.closed else {}
         for name, table in self._tables.items():
             if name not in self._unclassified_assets:
+                reason = describe_outside_exposure(table.exposures) or neighbors.get(name, "")
                 columns = table.columns or table.mentioned
-                yield from check_exposed_model(
-                    self._source, name, self._entries[name], table.exposures, columns
-                )
+                yield from check_exposed_model(self._source, name, self._entries[name], reason, columns)
         yield from self._find_undecided_columns()
 
     def list_unused_patterns(self) -> list[str]:

@@ -106,6 +106,7 @@ class DbtTable:
         contract: whether dbt enforces that the table has exactly these columns.
         settings: how dbt builds the table in an ordinary run. It is `None` for a source, or if the adapter is unknown.
         sql: the model's SQL, including its Jinja. It is empty for anything other than a SQL model.
+        schema: the model's custom schema, if it has one.
     """
 
     id: str
@@ -118,6 +119,7 @@ class DbtTable:
     load_columns: Callable[[], DbtColumns] = field(compare=False)
     settings: ModelSettings | None = field(default=None, compare=False)
     sql: str = field(default="", compare=False, repr=False)
+    schema: str = ""
 
 
 def list_dbt_tables(manifest: object) -> list[DbtTable]:
@@ -150,6 +152,7 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
             load_columns=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
             settings=_read_settings(cast("Mapping[str, Any]", manifest), unique_id, nodes[unique_id]),
             sql=_get_model_sql(nodes[unique_id]),
+            schema=nodes[unique_id].config.schema or "",
         )
         for unique_id, key in keys.items()
     ]

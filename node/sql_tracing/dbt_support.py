@@ -388,8 +388,9 @@ def explain_unsupported_column(
 
 def explain_withheld_key(column: str) -> str:
     return (
-        f"The permit withholds column {column!r}, which dbt uses to match existing rows. Use another column in"
-        " the model's settings, or apply the rule to a downstream model."
+        f"The permit withholds column {column!r}, which dbt uses to match existing rows. If the column may be"
+        " exported, add it to `keep` in the model's policy entry, and remove it from `withhold` or `drop`. Otherwise,"
+        " use another column in the model's settings, or apply the rule to a downstream model."
     )
 
 

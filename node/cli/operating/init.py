@@ -259,17 +259,21 @@ def _print_setup_summary(
         " what it would enforce:",
         "  comity audit-mode start '*/**'",
     )
-    _print_integration_steps(out, value["locations"])
+    _print_integration_steps(out, value["locations"], value["production_targets"])
 
 
-def _print_integration_steps(out: Console, locations: list[str]) -> None:
+def _print_integration_steps(out: Console, locations: list[str], targets: dict[str, Any]) -> None:
     if any(map(is_dbt_location, locations)):
+        option = ""
+        if targets["names"] and not targets["in_use"]:
+            name, *others = targets["names"]
+            option = f" --target {'PRODUCTION_TARGET' if others else quote_for_shell(name)}"
         out.print(
             "In your dbt project, put `comity` in front of your dbt commands (see docs/dbt-command.md):",
-            "  comity dbt build",
+            f"  comity dbt build{option}",
             "To add existing tables to the lineage without rebuilding them, run this once they are no longer in"
             " audit mode:",
-            "  comity adopt '*'",
+            f"  comity adopt '*'{option}",
         )
         return
     out.print(

@@ -10,6 +10,7 @@ import shlex
 import stat
 from codecs import BOM_UTF8
 from collections import defaultdict
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from comity.node.cli.rules.policy_publishing import (
     publish_project_policy,
     with_default_coalition,
 )
+from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
 from comity.node.cli.terminal.options import SigningOptions
@@ -37,8 +39,10 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.epoch_view import get_epoch_policies
+from comity.node.coalition.export_neighbors import NEIGHBOR_REASON_PREFIX, find_export_neighbors
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import write_missing_policy_files
+from comity.node.coalition.policy_dbt_comparison import DbtProject
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.node.coalition.presence_flags import propose_plain_for_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
@@ -53,6 +57,7 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import write_file
 from comity.node.signing.context import SigningContext
 from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
@@ -123,18 +128,25 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     updated = regenerate_policy_files(path, current) if has_partners and not policy_path else {}
     source, exports = read_policy(path, updated or None), signing.create_reader_client().list_exports()
     policy = PolicyEditor(source.lines.document)
+    other_coalitions = _fetch_other_coalition_exports(signing, current)
+    assets, project = fetch_known_assets(at), find_dbt_project(path)
+    member = next((AssetName.from_id(export.asset).member for export in exports.exports), None)
+    # A policy that is shared with partners leaves the other assets to the organization's own policy.
+    if member and source.policy.closed and not (has_partners and other_coalitions):
+        elsewhere = {export.asset for _, export in other_coalitions}
+        exports = _add_export_neighbors(exports, source.policy, assets, project, member, elsewhere)
     exports = _drop_assets_with_entries(_add_exposed_models(exports), policy)
     reviews = _build_export_reviews(exports, policy)
-    other_coalitions = _fetch_other_coalition_exports(signing, current)
     for coalition, export in other_coalitions:
         # Decisions made with one group of partners aren't suggested for a different group.
         if 1 in (len(coalition.current_members), len(current.current_members)):
             _suggest_from_other_coalition(reviews, export, coalition.name)
+    _leave_dbt_keys_undecided(reviews, project)
     out = Console()
     if not at.as_json:
         _print_unpublished_decisions(out, reviews, has_partners=has_partners)
     if check or not (yes or at.is_interactive):
-        shadowed = list(find_shadowed_exports(source, fetch_known_assets(at)))
+        shadowed = list(find_shadowed_exports(source, assets))
         _report_undecided_exports(
             at,
             reviews,
@@ -160,6 +172,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
     if updated and not at.as_json:
         out.print(f"{path} now contains the active rules for {current.name}, plus your decisions.")
+    print_coalition_warnings(out, [] if at.as_json else list_build_problems(path, project, member))
     # The user has confirmed only the edits from this review. Any other unpublished edits in the file get the usual
     # confirmation prompt.
     was_active = any(
@@ -185,7 +198,50 @@ def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool) -> None
 
 
 def _is_only_exposed(export: ExportState) -> bool:
-    return export.kind == "unplaced" and export.sign.startswith(EXPOSURE_REASON_PREFIX)
+    return export.kind == "unplaced" and export.sign.startswith(
+        (EXPOSURE_REASON_PREFIX, NEIGHBOR_REASON_PREFIX)
+    )
+
+
+def _add_export_neighbors(
+    exports: ExportsResponse,
+    policy: Policy,
+    assets: Collection[str],
+    project: DbtProject,
+    member: str,
+    elsewhere: Collection[str],
+) -> ExportsResponse:
+    """Add the assets that are stored among exports, so that they are reported like the models that exposures read.
+
+    `elsewhere` has the exports of the node's other coalitions.
+    """
+    models = (f"{member}/{table.asset}" for table in project.tables if not table.id.startswith("source."))
+    listed = {*elsewhere, *exports.unclassified, *(export.asset for export in exports.exports)}
+    names = map(AssetName.from_id, sorted({*assets, *models, *listed}.difference(exports.inactive)))
+    paths = [name.path for name in names if name.member == member]
+    entries = {path: policy.find_entry(f"{member}/{path}") for path in paths}
+    neighbors = find_export_neighbors(entries, {table.asset: table.schema for table in project.tables})
+    added = [
+        ExportState(asset, "unplaced", [], sign=reason)
+        for path, reason in neighbors.items()
+        if (asset := f"{member}/{path}") not in listed
+    ]
+    return replace(exports, exports=[*exports.exports, *added])
+
+
+def _leave_dbt_keys_undecided(reviews: list[_ExportReview], project: DbtProject) -> None:
+    """Withdraw suggestions that would make a dbt model fail. A key may identify a person, so the user must decide."""
+    keys = {table.asset: table.settings.key_columns for table in project.tables if table.settings}
+    for review in reviews:
+        names = keys.get(AssetName.from_id(review.export.asset).path, set())
+        for column in review.columns:
+            if column.decision in ("withhold", "mask") and filter_listed_columns([column.name], names):
+                setting = "keep_personal" if column.is_personal else "keep"
+                column.decision = UNDECIDED
+                column.reason += (
+                    ", but dbt uses it to match existing rows. Change the model, or type:"
+                    f" {setting} {quote_for_shell(column.name)}"
+                )
 
 
 def _add_exposed_models(exports: ExportsResponse) -> ExportsResponse:
@@ -202,12 +258,18 @@ def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) ->
     The report, `exports`, includes a list of unclassified assets. An asset is removed from that list if the local
     policy file has an entry for it. Entries with wildcards don't count.
     """
-    remaining = {
-        asset: columns
-        for asset, columns in exports.unclassified.items()
-        if not (entry := policy.find_entry(asset)) or is_default_entry(entry["pattern"], entry["data_class"])
-    }
-    return replace(exports, unclassified=remaining)
+
+    def drop_decided(assets: dict[str, list[str]]) -> dict[str, list[str]]:
+        return {
+            asset: columns
+            for asset, columns in assets.items()
+            if not (entry := policy.find_entry(asset))
+            or is_default_entry(entry["pattern"], entry["data_class"])
+        }
+
+    # In an open policy, `comity init` writes an exact entry for every asset with personal columns, unreviewed.
+    unread = drop_decided(exports.unread) if policy.document.values.get("closed") else exports.unread
+    return replace(exports, unclassified=drop_decided(exports.unclassified), unread=unread)
 
 
 def _describe_unclassified(exports: ExportsResponse, asset: str) -> str:
@@ -474,7 +536,14 @@ def _print_stored_data_warnings(out: Console, exports: ExportsResponse) -> None:
     for export in exports.exports:
         withholds = any(column.state in ("withheld", "replaced") for column in export.columns)
         for warning in (w for w in export.warnings if withholds or w["code"] != "no_record"):
-            out.print(f"Warning: {warning['message']} {warning['advice']}")
+            message = warning["message"]
+            if warning["code"] == "inspection_failed" and export.kind == "unlisted":
+                # The full message would list every column, and advise running this review.
+                name = AssetName.from_id(export.asset).unescaped_path
+                message = (
+                    f"The stored data of {name} failed its check, and the export has no active allowlist yet."
+                )
+            out.print(f"Warning: {message} {warning['advice']}")
 
 
 def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
