@@ -332,5 +332,5 @@ def _summarize(
         failed_partitions=failed,
         unchecked=list(dict.fromkeys(item for result in results for item in result.unchecked)),
         leftover_tables=[each.export.relation.name for each in inspected if each.export and each.is_leftover],
-        current_status=max(current, key=_SEVERITY.index, default=None),
+        current_status=_SEVERITY[max(map(_SEVERITY.index, current))] if current else None,
     )
