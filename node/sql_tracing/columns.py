@@ -8,6 +8,8 @@ from typing import Final, TypeAlias
 
 ALL_COLUMNS: Final = "*"
 """A source meaning that the column may be derived from any column of any input."""
+TABLE_SEPARATOR: Final = "\x1f"
+"""Separates the table from the column in a source that was traced with `with_tables`."""
 PLACEHOLDER_PREFIX: Final = "comity__"
 """The prefix of the placeholder names that are inserted into a query while it is traced."""
 MACRO_PLACEHOLDER: Final = f"{PLACEHOLDER_PREFIX}macro"
@@ -35,3 +37,9 @@ class SqlSources:
     columns: Sequence[tuple[str, frozenset[str]]]
     complete: bool = True
     is_parsed: bool = True
+
+
+def split_source(source: str) -> tuple[str, str]:
+    """Split a source into its table and its column. The table is empty if the source doesn't name one."""
+    table, _, column = source.rpartition(TABLE_SEPARATOR)
+    return table, column

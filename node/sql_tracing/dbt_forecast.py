@@ -55,10 +55,10 @@ def _replace_references(code: str) -> str:
 
 
 @lru_cache(maxsize=CACHED_MODELS_MAX)
-def predict_column_sources(code: str, dialect: str) -> SqlSources:
+def predict_column_sources(code: str, dialect: str, *, with_tables: bool = False) -> SqlSources:
     """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja."""
     sql = replace_jinja(code)
-    sources = trace_column_sources(sql, dialect)
+    sources = trace_column_sources(sql, dialect, with_tables=with_tables)
     if sources.is_parsed or sql != _replace_references(code):
         return sources
     # The database may accept SQL that sqlglot can't parse. In that case, any word could be a column name.

@@ -15,7 +15,12 @@ from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSource
 
 
 def trace_column_sources(
-    sql: str, dialect: str, column_lookup: ColumnLookup | None = None, result: Sequence[str] | None = None
+    sql: str,
+    dialect: str,
+    column_lookup: ColumnLookup | None = None,
+    result: Sequence[str] | None = None,
+    *,
+    with_tables: bool = False,
 ) -> SqlSources:
     """Find the table columns that each result column of a SQL query is derived from.
 
@@ -28,13 +33,15 @@ def trace_column_sources(
         column_lookup: a function that returns a table's column names.
         result: the names that the database gives to the query's result columns. The returned lineage uses these names,
             in this order.
+        with_tables: whether to prefix each source with its table's lowercase name, if the table is certain. Use
+            `split_source` to separate the two.
     """
     try:
         from comity.node.sql_tracing.tracing import trace_with_sqlglot
 
         # pyright sees this module under two names.
         trace: Any = trace_with_sqlglot
-        return cast("SqlSources", trace(sql, dialect, column_lookup, result))
+        return cast("SqlSources", trace(sql, dialect, column_lookup, result, with_tables=with_tables))
     except Exception:  # noqa: BLE001  # sqlglot may be missing, or raise any exception
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]
         return SqlSources(columns, complete=result is not None, is_parsed=False)

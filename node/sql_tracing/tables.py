@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, ColumnLookup
+from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, TABLE_SEPARATOR, ColumnLookup
 
 exp: Any = import_module("sqlglot").exp
 scopes: Any = import_module("sqlglot.optimizer.scope")
@@ -25,9 +25,12 @@ class QueryTables:
             for any columns that aren't listed.
     """
 
-    def __init__(self, tree: Any, dialect: str, column_lookup: ColumnLookup | None) -> None:
+    def __init__(
+        self, tree: Any, dialect: str, column_lookup: ColumnLookup | None, *, with_tables: bool = False
+    ) -> None:
         self.columns: dict[str, dict[str, frozenset[str]]] = {}
         self.unknown: set[str] = set()
+        self._prefixes: dict[str, str] = {}
         for table in list(tree.find_all(exp.Table)):
             if table.this.find(exp.Column):
                 continue
@@ -38,6 +41,8 @@ class QueryTables:
                 f"{PLACEHOLDER_PREFIX}{len(self.columns)}",
                 [new.lower() for new in table.alias_column_names],
             )
+            if with_tables and all(isinstance(part, exp.Identifier) for part in table.parts):
+                self._prefixes[name] = ".".join(part.name for part in table.parts) + TABLE_SEPARATOR
             if isinstance(table.this, exp.GenerateSeries):
                 self.columns[name] = dict.fromkeys(
                     renamed or [_get_series_column_name(table, dialect)], frozenset[str]()
@@ -50,7 +55,7 @@ class QueryTables:
                 if len(set(names)) != len(real):
                     raise ValueError("two columns have the same name")
                 self.columns[name] = {
-                    visible_name: frozenset({column})
+                    visible_name: frozenset({self._prefixes.get(name, "") + column})
                     for visible_name, column in zip(names, real, strict=True)
                 }
             table.set("alias", exp.TableAlias(this=exp.to_identifier(table.alias_or_name or name)))
@@ -131,24 +136,33 @@ class QueryTables:
                         self._add_inferred_column([source], name.name, by_query)
             for qualifier, name in sorted(_iter_referenced_columns(scope, sources), reverse=True):
                 self._add_inferred_column(
-                    [sources[qualifier]] if qualifier else list(sources.values()), name, by_query
+                    [sources[qualifier]] if qualifier else list(sources.values()),
+                    name,
+                    by_query,
+                    is_certain=bool(qualifier) or not scope.is_subquery,
                 )
         return is_certain
 
-    def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
+    def _add_inferred_column(
+        self, sources: list[Any], name: str, by_query: dict[int, Any], *, is_certain: bool = True
+    ) -> None:
         """Assume that the column `name` belongs to the first table in `sources` whose schema is unknown.
 
         `sources` are the tables and subqueries that the column could come from. For a subquery, the search continues in
         the tables from which it selects `*`. If one of `sources` already has the column, nothing changes.
+        `is_certain` is false if the column could also come from somewhere else.
         """
         if any(self._has_column(source, name, by_query) for source in sources):
             return
+        is_certain = is_certain and len(sources) == 1
         for source in sources:
             if isinstance(source, exp.Table) and source.name in self.unknown:
-                self.columns[source.name][name] = frozenset({name})
+                prefix = self._prefixes.get(source.name, "") if is_certain else ""
+                self.columns[source.name][name] = frozenset({prefix + name})
             elif not isinstance(source, exp.Table):
                 for select in list_union_branches(source.expression):
-                    self._add_inferred_column(_list_starred_sources(by_query.get(id(select))), name, by_query)
+                    starred = _list_starred_sources(by_query.get(id(select)))
+                    self._add_inferred_column(starred, name, by_query, is_certain=is_certain)
             if self._has_column(source, name, by_query):
                 return
 

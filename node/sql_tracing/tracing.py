@@ -45,7 +45,12 @@ _Sources = dict[str, frozenset[str]]
 
 
 def trace_with_sqlglot(
-    sql: str, dialect: str, column_lookup: ColumnLookup | None, result: Sequence[str] | None
+    sql: str,
+    dialect: str,
+    column_lookup: ColumnLookup | None,
+    result: Sequence[str] | None,
+    *,
+    with_tables: bool = False,
 ) -> SqlSources:
     """Trace a query's column lineage for `trace_column_sources`, without that function's fallback for errors.
 
@@ -64,7 +69,7 @@ def trace_with_sqlglot(
         for call in tree.find_all(exp.Anonymous)
     )
     tree = simplify_query(tree, dialect)
-    tables = QueryTables(tree, dialect, column_lookup)
+    tables = QueryTables(tree, dialect, column_lookup, with_tables=with_tables)
     all_sources, referenced_names = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
     has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.collect_column_names())
     items = getattr(list_union_branches(tree)[0], "selects", None) or [exp.Star()]

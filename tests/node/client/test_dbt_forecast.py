@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from comity.node.sql_tracing.columns import split_source
 from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
 from comity.node.sql_tracing.dbt_manifest import may_retain_older_rows, read_dbt_columns
+from comity.node.sql_tracing.sources import trace_column_sources
 
 STAGED = """
 with source as (select * from {{ source('shop', 'people') }}), orders as (select * from {{ ref('orders') }}),
@@ -73,6 +75,20 @@ def test_forecast_predicts_source_columns(
         for name, each in compute_transitive_sources([dict(read.columns)]).items()
     }
     assert (found, read.complete) == (sources, complete)
+
+
+def test_source_names_its_table_only_if_certain() -> None:
+    code = "with g as (select * from db.Teams) select u.name as a, g.name as b, city from {{ ref('users') }} u, g"
+    predicted = predict_column_sources(code, "duckdb", with_tables=True)
+    assert [split_source(source) for _, (source,) in predicted.columns] == [
+        ("comity__schema.users", "name"),
+        ("db.teams", "name"),
+        ("", "city"),
+    ]
+    traced = trace_column_sources(
+        "select city from db.Users", "duckdb", lambda *_: ["City"], with_tables=True
+    )
+    assert [split_source(source) for _, (source,) in traced.columns] == [("db.users", "City")]
 
 
 def test_snapshot_key_is_traced_through_ephemeral_model() -> None:
