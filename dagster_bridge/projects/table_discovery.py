@@ -28,7 +28,7 @@ from comity.dagster_bridge.introspection.export_detection import (
 )
 from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
 from comity.dagster_bridge.introspection.return_types import parse_function
-from comity.node.client.export_detection import ProjectAsset, get_dbt_folder, get_dbt_schema
+from comity.node.client.export_detection import ProjectAsset, get_dbt_folder, get_dbt_package, get_dbt_schema
 from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.steps.dbt.discovery import (
     extract_sql_identifiers,
@@ -91,6 +91,7 @@ def discover_tables(
                 [write.call for write in find_dbt_writes(get_dbt_manifest(node.metadata), model)],
                 has_location=DBT_ID in node.metadata or DATA in node.metadata,
                 exposures=exposures.get(model.get("unique_id", ""), {}),
+                package=get_dbt_package(get_dbt_manifest(node.metadata), model),
             )
     return [tables[path] for path in sorted(tables)]
 

@@ -56,6 +56,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
             as the derived column.
         has_location: whether the asset is a dbt node, or declares where it stores its data.
         exposures: the dbt exposures that read the asset, each with whether it seems to be outside the organization.
+        package: the installed dbt package that defines the model, or empty for the project's own assets.
     """
 
     asset: str
@@ -75,6 +76,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
     sources: Mapping[str, Sequence[str]] = {}
     has_location: bool = False
     exposures: Mapping[str, bool] = {}
+    package: str = ""
 
     @property
     def all_columns(self) -> Sequence[str]:
@@ -154,6 +156,13 @@ def get_dbt_folder(model: Mapping[str, Any]) -> str:
 
 def get_dbt_schema(model: Mapping[str, Any]) -> str:
     return str(model.get("config", {}).get("schema") or "")
+
+
+def get_dbt_package(manifest: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:
+    """Return the installed package that defines a node of dbt's manifest, or `""` if the root project does."""
+    project = (manifest or {}).get("metadata", {}).get("project_name")
+    package = str(model.get("package_name") or "")
+    return package if project and package != project else ""
 
 
 def is_outside_exposure(exposure: Mapping[str, Any]) -> bool:

@@ -29,7 +29,7 @@ from comity.node.client.export_detection import ProjectAsset, find_remote_io_man
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
-from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns
+from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns, is_ambiguous_name, is_person_table
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.coalition.source_classes import (
     format_class_lists,
@@ -37,7 +37,7 @@ from comity.node.coalition.source_classes import (
     format_source_names,
     to_policy_name,
 )
-from comity.node.derived_state.export_entries import UNREVIEWED
+from comity.node.derived_state.export_entries import EXCEPTION, UNREVIEWED
 from comity.node.messages.commands import add_coalition_option
 from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -138,6 +138,8 @@ class AssetProposal:
             Comity can trace such renames through SQL or metadata, or if code on the way mentions the columns.
         is_closed: whether the policy is closed. A closed policy lists personal column names once for all assets,
             instead of in each entry.
+        local_names: the ambiguous column names, such as `name`, that are personal in this asset and downstream of it,
+            but not in every asset.
     """
 
     table: ProjectAsset
@@ -148,6 +150,7 @@ class AssetProposal:
     exposed_columns: tuple[str, ...] = ()
     downstream_exports: tuple[str, ...] = ()
     is_closed: bool = False
+    local_names: tuple[str, ...] = ()
 
     @classmethod
     def from_asset(
@@ -164,6 +167,9 @@ class AssetProposal:
         possible_export_reason = (
             f"its IO manager {table.store[0]} writes to another service" if is_remote else ""
         )
+        if export_reason and _is_named_by_package(table):
+            possible_export_reason = f"{export_reason}, but it belongs to the dbt package {table.package}"
+            export_reason = ""
         if table.exposures and not export_reason:
             possible_export_reason = f"the dbt exposure {min(table.exposures)} reads it"
         if is_closed and table.file_writes and not export_reason:
@@ -185,6 +191,20 @@ class AssetProposal:
         return bool(self.export_reason) and (bool(self.exposed_columns) or not self.table.tableless)
 
     @property
+    def is_exempt_package_model(self) -> bool:
+        """Whether the asset needs an `internal` entry, because runs would mistake a package's model for an export."""
+        return _is_named_by_package(self.table) and bool(self.table.find_export_reason(is_closed=True))
+
+    @property
+    def data_class(self) -> str:
+        """The data class in the asset's own entry."""
+        if self.is_outgoing:
+            return "outgoing"
+        if self.is_exempt_package_model:
+            return EXCEPTION if suggest_export(self.table.asset) else "internal"
+        return UNREVIEWED if self.is_closed else "internal"
+
+    @property
     def drops_all_columns(self) -> bool:
         """Whether the proposed policy would drop all of the asset's columns."""
         return self.has_known_columns and len(self.exposed_columns) == len(self.table.columns)
@@ -195,14 +215,11 @@ class AssetProposal:
         `listed_keys` contains the hashes of the column names that the policy already classifies for the asset's whole
         data class.
         """
-        if self.is_closed:
-            return []
-        unlisted = [name for name in self.exposed_columns if not _is_column_listed(name, listed_keys)]
-        return list(
-            dict.fromkeys(
-                map(to_policy_name, (*unlisted, *(self.personal if self.downstream_exports else ())))
-            )
-        )
+        names = list(self.local_names)
+        if not self.is_closed:
+            names += (name for name in self.exposed_columns if not _is_column_listed(name, listed_keys))
+            names += self.personal if self.downstream_exports else ()
+        return list(dict.fromkeys(map(to_policy_name, names)))
 
     def describe_next_run(self) -> str:
         """Describe how the proposed policy will affect an export's next run.
@@ -260,8 +277,7 @@ class AssetProposal:
         comments = "".join(f"# {_sanitize_comment(line)}\n" for line in self._iter_comments())
         names = self.list_entry_personal_columns(listed_keys)
         classes_line = f"column_classes = {{ personal = [{', '.join(map(quote_toml_string, names))}] }}\n"
-        data_class = "outgoing" if self.is_outgoing else UNREVIEWED if self.is_closed else "internal"
-        return comments + _format_basic_entry(self.table.asset, data_class) + (classes_line if names else "")
+        return comments + _format_basic_entry(self.table.asset, self.data_class) + (classes_line if names else "")
 
     def _iter_comments(self) -> Iterator[str]:
         if self.export_reason:
@@ -287,6 +303,10 @@ class AssetProposal:
                 f"May be sent outside the organization ({self.possible_export_reason}). If so, set data_class to"
                 ' "outgoing".'
             )
+        if self.local_names:
+            yield "Its rows seem to be people, so these columns are personal here and in downstream assets."
+        if self.is_closed and not self.export_reason:
+            return
         for column, content in self.personal.items():
             yield (
                 f"{'Contains' if self.has_known_columns else 'Its code mentions'} {column},"
@@ -300,13 +320,21 @@ class AssetProposal:
             )
 
 
+def _is_named_by_package(table: ProjectAsset) -> bool:
+    """Check whether only names that a dbt package chose can suggest an export. Its authors can't know of one."""
+    is_users_choice = table.asset.partition("/")[0] in EXPORT_PREFIXES or any(table.exposures.values())
+    return bool(table.package) and not is_users_choice
+
+
 def _is_column_listed(column: str, listed_keys: frozenset[bytes]) -> bool:
     return not listed_keys.isdisjoint(compute_matching_keys(escape_column_name(column)))
 
 
 def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
-    """Return the personal-looking column names that no default wildcard, such as `*email`, already matches."""
-    columns = (column for proposal in proposals for column in proposal.personal)
+    """Return the names that look personal in any table, and that no default wildcard, such as `*email`, matches."""
+    columns = set[str]()
+    for proposal in proposals:
+        columns.update(proposal.personal.keys() - proposal.local_names)
     return sorted(
         {to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
     )
@@ -346,6 +374,28 @@ def _format_personal_classes(
         ", ".join(map(quote_toml_string, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    "
     )
     return f"{header}personal = [\n{project_names}{usual},\n]\n"
+
+
+def _assign_local_names(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
+    """Yield the proposals, each with the ambiguous column names that its own entry has to classify.
+
+    A source has no record from which a class could be inherited, so the first asset that has its rows stands in for
+    it. That asset may select `*`, so it gets every ambiguous name that the project mentions.
+    """
+    written = {proposal.table.asset for proposal in proposals}
+    mentioned = set[str]().union(*(proposal.table.columns or proposal.table.mentioned for proposal in proposals))
+    # Column classes are case-insensitive.
+    ambiguous = {name.lower() for name in mentioned if is_ambiguous_name(name)}
+    for proposal in proposals:
+        table = proposal.table
+        names = set(filter(is_ambiguous_name, proposal.personal))
+        sources = set(table.parents) - written
+        if written.isdisjoint(table.parents) and not proposal.has_known_columns:
+            sources.add(table.asset)
+        if any(map(is_person_table, sources)):
+            names |= ambiguous.difference(map(str.lower, names))
+        # Without column lineage, an open policy relies on the names that it lists for all exports.
+        yield replace(proposal, local_names=tuple(sorted(names))) if proposal.is_closed or table.traced else proposal
 
 
 def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
@@ -463,8 +513,9 @@ def generate_policy_files(
     """
     remote_managers = find_remote_io_managers([table.store for table in tables])
     proposals = [AssetProposal.from_asset(table, remote_managers, is_closed=is_closed) for table in tables]
+    proposals = list(_assign_local_names(proposals))
     proposals = _trace_to_exports(list(_mark_upload_steps(proposals)) if is_closed else proposals)
-    notable = [p for p in proposals if p.personal or p.export_reason or p.possible_export_reason]
+    notable = [p for p in proposals if p.personal or p.local_names or p.export_reason or p.possible_export_reason]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE, format_class_rules(source_classes or ())]
     if any(table.external_effect for table in tables):
@@ -515,9 +566,10 @@ def _format_entries(
     """Format a policy's entries: first the assets that need review, then future exports, and then all other assets."""
     if is_closed:
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
-        notable = [proposal for proposal in notable if proposal.is_outgoing]
+        notable = [p for p in notable if p.is_outgoing or p.local_names or p.is_exempt_package_model]
     covered, outside = {proposal.table.asset for proposal in notable}, set(external).difference(written)
-    export_folders = _list_export_folders(covered, {*written, *outside}) if is_closed else set[str]()
+    outgoing = {proposal.table.asset for proposal in notable if proposal.is_outgoing}
+    export_folders = _list_export_folders(outgoing, {*written, *outside}) if is_closed else set[str]()
     paths = (
         _list_folder_paths(written, outside, export_folders)
         if is_closed
@@ -532,8 +584,9 @@ def _format_entries(
     entries = [
         p.format_entry(listed_keys) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)
     ]
-    if is_closed and len(notable) > _DETAILED_EXPORTS_MAX:
-        entries = _format_many_exports(notable, others)
+    if is_closed and len(outgoing) > _DETAILED_EXPORTS_MAX:
+        entries = [p.format_entry(listed_keys) for p in notable if p.local_names or not p.is_outgoing]
+        entries += _format_many_exports((p for p in notable if p.is_outgoing and not p.local_names), others)
     if prefixes:
         exports = f"{prefixes[0]}/**"
         entries.append(
@@ -631,11 +684,11 @@ def _is_wildcard_sufficient(entry: AssetRule, proposal: AssetProposal | None) ->
     """Check whether a wildcard policy entry treats an asset the same way that a dedicated entry would."""
     if proposal is None or entry.columns:
         return True
-    if proposal.is_closed:
-        return entry.export is not None or not proposal.export_reason
     listed_keys = _WILDCARD_KEYS.union(
         compute_policy_column_key(column.name) for column in entry.column_classes
     )
+    if proposal.is_closed and not proposal.is_exempt_package_model:
+        return entry.export is not None or not proposal.export_reason
     return (
         proposal.is_outgoing
         and bool(entry.column_classes)

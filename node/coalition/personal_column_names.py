@@ -53,8 +53,8 @@ _UNAMBIGUOUS_NAMES: Final[Mapping[str, str]] = {
         "|手机号?|телефон"
     ),
     "a person's name": (
-        "(first|last|middle|maiden|given|family|fore|sur|nick|birth|user) ?name|name (first|last)"
-        f"|{_PERSON_ROLES} (full |preferred )?name"
+        "(first|last|middle|maiden|given|family|fore|sur|birth|user) ?name|name (first|last)"
+        f"|{_PERSON_ROLES} (full |preferred |nick ?)?name"
         "|surname|lname|fname|(vor|nach|zu|familien|geburts|kunden|patienten|mitarbeiter|benutzer)name"
         "|prenom|nom (de )?famille|nom (du )?(client|patient)|apellidos?|primer apellido|nome completo"
         "|nombre completo|cognome|sobrenome|apelido|(voor|achter|klant)naam|(for|efter|etter)na(m|v)n"
@@ -96,7 +96,7 @@ The names are in English, German, French, Spanish, Italian, Portuguese, Dutch, t
 Russian, Japanese, and Chinese. Words are separated by spaces, and accents are omitted.
 """
 _PERSON_TABLE_COLUMN_NAMES: Final[Mapping[str, str]] = {
-    "a person's name": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
+    "a person's name": "(full |display |nick ?)?name|nom|nombre|nome|naam|navn|namn|nazwa",
     "a postal address": (
         "address( line)?|adresse|adres|adress|street|direccion|zip( ?code)?|post ?code|postal code|plz"
         "|postleitzahl|code postal|codigo postal"
@@ -110,6 +110,10 @@ _PERSON_TABLE_NAME: Final = re.compile(
     "|dipendenti|persone|klanten|medewerkers|gebruikers|funcionarios|pessoas|patienter|pasienter|kunder|pacjenci"
     "|klienci"
 )
+_RELATED_PERSON_NAME: Final = re.compile(f"({_PERSON_ROLES}|billing|shipping) .*name")
+"""Matches the name of a person whom a row only refers to. Next to `customer_name`, `name` is something else's."""
+_TABLE_SUFFIXES: Final = frozenset(("base", "data", "history", "raw", "snapshot", "tmp"))
+"""Words that may follow the subject of a table, such as `tmp` in `stg_user_tmp`."""
 
 COMMON_PERSONAL_NAMES: Final = """
     email e_mail email_address e_mail_address emailaddress mail_address e_mail_adresse
@@ -131,15 +135,31 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
     """
     words = {column: _split_into_words(column) for column in columns}
     kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
-    table_words = _split_into_words(split_asset_name(table)[-1])
-    if (
-        table_words and _PERSON_TABLE_NAME.fullmatch(table_words[-1])
-    ) or not _PERSON_TABLE_INDICATORS.isdisjoint(kinds.values()):
-        kinds |= {
-            column: kinds[column] or _detect_pii_kind(parts, _PERSON_TABLE_PATTERNS)
-            for column, parts in words.items()
-        }
+    indicators = [" ".join(words[column]) for column, kind in kinds.items() if kind in _PERSON_TABLE_INDICATORS]
+    patterns = dict(_PERSON_TABLE_PATTERNS)
+    if not is_person_table(table):
+        if not indicators:
+            patterns.clear()
+        elif all(map(_RELATED_PERSON_NAME.fullmatch, indicators)):
+            del patterns["a person's name"]
+    kinds |= {column: kinds[column] or _detect_pii_kind(parts, patterns) for column, parts in words.items()}
     return {column: kind for column, kind in kinds.items() if kind}
+
+
+def is_person_table(table: str) -> bool:
+    """Check whether a table's name suggests that each row is a person, as `stg_users` and `contact_history` do."""
+    words = _split_into_words(split_asset_name(table)[-1])
+    while words and words[-1] in _TABLE_SUFFIXES:
+        words.pop()
+    return bool(words and _PERSON_TABLE_NAME.fullmatch(words[-1]))
+
+
+def is_ambiguous_name(column: str) -> bool:
+    """Check whether a column name, such as `name`, suggests PII in a table of people but is common in other tables."""
+    words = _split_into_words(column)
+    if words == ["full", "name"] or _detect_pii_kind(words, _PATTERNS):
+        return False
+    return bool(_detect_pii_kind(words, _PERSON_TABLE_PATTERNS))
 
 
 def list_possibly_personal_columns(table: str, columns: Collection[str]) -> list[str]:

@@ -15,6 +15,7 @@ from comity.node.cli.terminal.output import Console, print_table
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.local_node import POLICY_FILE
+from comity.node.client.problems import format_truncated_list
 from comity.node.dev.dbt_project import PROJECT_FILE, find_dbt_project, load_dbt_function
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
@@ -32,6 +33,8 @@ _LISTED_ASSETS_MAX: Final = 6
 """The maximum number of assets that are listed individually. Beyond this, a summary is printed so that the output fits
 on one screen.
 """
+_TABLE_ROWS_MAX: Final = 20
+"""The number of notable assets up to which the output for an open policy also lists the internal ones."""
 DagsterOption = Annotated[
     Path | None,
     declare_option(
@@ -227,9 +230,7 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
         _print_proposal_summary(out, proposals, value["policy"], value["locations"])
         return
     if proposals:
-        rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
-        out.print("Review these assets, and correct the rules if needed:")
-        print_table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
+        _print_proposal_table(out, proposals, value["policy"])
     effects = [row["next_run"] for row in proposals if row["next_run"]]
     for line in effects or ["No exports were detected, so no columns are dropped yet."]:
         out.print(line)
@@ -248,6 +249,19 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
             f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW_COMMAND}"
         )
     out.print(f"To get started, you only need to edit {value['policy']}.")
+
+
+def _print_proposal_table(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
+    """Print the assets to review. If there are many, print only those that may be exports."""
+    listed = [row for row in proposals if row["leaves"] or len(proposals) <= _TABLE_ROWS_MAX]
+    rows = (
+        (row["asset"], format_truncated_list(list(row["personal"])) or "-", row["leaves"] or "-") for row in listed
+    )
+    if listed:
+        out.print("Review these assets, and correct the rules if needed:")
+        print_table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
+    if omitted := len(proposals) - len(listed):
+        out.print(f"Found possible PII in {format_count(omitted, 'internal asset')}. See their entries in {policy}.")
 
 
 def _print_proposal_summary(
