@@ -87,6 +87,17 @@ class WrittenVersion(EnforcementDetails):
     """The workload that committed the version. Omitted if this node has no record of one."""
 
 
+class InheritanceStep(TypedDict):
+    """A column through which a class was inherited."""
+
+    asset: str
+    """The asset. Empty for an input that has no record, such as a dbt source."""
+    column: str
+    """The column's name."""
+    is_absent: bool
+    """Whether the asset's record lacks the column, so that the asset only passed on the class of that name."""
+
+
 class ColumnOrigin(TypedDict):
     """A column's class, and the column to which a policy or definition originally assigned it."""
 
@@ -96,6 +107,10 @@ class ColumnOrigin(TypedDict):
     """The asset in which the class was assigned. Empty if the records do not identify it."""
     column: str
     """The column of that asset. Empty if this node cannot trace it."""
+    path: NotRequired[list[InheritanceStep]]
+    """The columns through which the class was inherited, from the nearest input to the origin. Omitted if the class
+    wasn't inherited, or if this node cannot trace it.
+    """
 
 
 class CopiedColumn(TypedDict):

@@ -25,7 +25,9 @@ class ExportColumn:
     shape: ColumnShape | None = None
     is_personal: bool = False
     sources: list[str] = field(default_factory=list[str])
-    """The input columns that it is derived from, as `asset.column` if the asset is known."""
+    """The input columns that it is derived from, as `asset.column`. The suffix ` (assumed)` means that no record
+    lists the input's columns.
+    """
     has_stopped: bool = False
     """Whether this column blocked the last run. Its profile may be older than that run."""
 

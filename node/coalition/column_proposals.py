@@ -32,7 +32,8 @@ _PERSON_NOUNS: Final = (
     "|client|contact|cust|customer|doctor|donor|driver|emp|employee|father|guardian|guest|holder|host|instructor"
     "|kunden?|manager|member|mother|nurse|owner|participant|passenger|patient|payee|payer|person|physician|player"
     "|recipient|rep|respondent|reviewer|salesperson|seller|sender|spouse|staff|student|subject|subscriber|teacher"
-    "|tenant|user|visitor|voter|worker"
+    "|tenant|user|visitor|voter|worker|approver|collaborator|commenter|creator|editor|follower|reporter|requester"
+    "|requestor|submitter|updater"
 )
 _NON_PERSON_NOUNS: Final = (
     "app|brand|campaign|category|channel|city|class|color|company|country|county|course|currency|day|department|dept"
@@ -52,7 +53,7 @@ _TEXT_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
 """Name patterns for text columns that are withheld even if their values repeat, as first names do in a table of orders.
 """
 _ANY_TYPE_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
-    "a person's ID": rf"(.* )?({_PERSON_NOUNS}) ?(id|key|no|nr|num|number|code|ref|uuid)",
+    "a person's ID": rf"(.* )?(({_PERSON_NOUNS})( external)? ?(ids?|key|no|nr|num|number|code|ref|uuid)|by id)",
     "a key that identifies the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
     "a postal address": r"(.* )?(zip|post|postal) ?code|(.* )?(zip|plz)",
     "a date of birth": r"(.* )?(birth|born|bday|birthdate|dob|geboren)( (date|day|dt|at|on|year))?|.* of birth",
@@ -82,6 +83,11 @@ def propose_column_decisions(
     """
     classified = {name.casefold() for name in personal}
     personal_by_name = detect_personal_columns(asset, [shape.name for shape in shapes])
+    # The prefix of a column such as `mentor_email` denotes a person, so `mentor_id` is that person's ID.
+    person_ids = {re.sub("(e_?mail|phone|(first|last)_?name).*", "id", name.casefold()) for name in personal_by_name}
+    for shape in shapes:
+        if shape.name.casefold() in person_ids - {"id"} and shape.name.casefold().endswith("id"):
+            personal_by_name.setdefault(shape.name, "a person's ID")
     proposals: dict[str, ColumnProposal] = {}
     for shape in shapes:
         if shape.name.casefold() in classified:

@@ -17,7 +17,7 @@ from comity.protocol.decision_inputs.editions import (
     LimitViolation,
     find_limit_violation,
 )
-from comity.protocol.limits import BODY_BYTES_MAX, MATERIALIZATION_BYTES_MAX
+from comity.protocol.limits import BODY_BYTES_MAX, MATERIALIZATION_BYTES_MAX, PARTITION_GROUPS_MAX
 from comity.protocol.serialization.encoding import encode
 
 _EXCESS_MESSAGES: Final = {
@@ -43,8 +43,27 @@ _EXCESS_MESSAGES: Final = {
         " limit is {most}"
     ),
 }
+_SPLIT_HINT: Final = (
+    "Split the step into smaller steps with fewer assets or partitions. For a dbt project, build the upstream models"
+    " first, as in `comity dbt build --select +MODEL`, and then the rest, with `comity dbt build --exclude +MODEL`."
+    " With Dagster, define several @dbt_assets with the same `select` and `exclude` values."
+)
 _RECORD_OVERHEAD_BYTES: Final = 16_384
 """Bytes reserved in a record for everything other than its lists: IDs, names, and a signature."""
+
+
+def require_output_count(count: int) -> None:
+    """Refuse a step that writes more assets than any protocol version allows, before its intent is built.
+
+    Raises:
+        `RequestRefusedError`: `intent_unwritable`, with a hint that explains how to split the step.
+    """
+    if count > PARTITION_GROUPS_MAX:
+        text = (
+            f"The step is too large: it materializes {count:,} assets at once, but the limit is"
+            f" {PARTITION_GROUPS_MAX:,}."
+        )
+        raise RequestRefusedError("intent_unwritable", text, 422, _SPLIT_HINT)
 
 
 def require_within_limits(intent: Intent, edition: Edition) -> None:
@@ -87,7 +106,7 @@ def _format_step_size_hint(intent: Intent, edition: Edition) -> str:
             "Split the step into smaller steps, or raise the limits by running `comity coalition upgrade`"
             " once all nodes run this version of Comity."
         )
-    return "Split the step into smaller steps with fewer assets or partitions."
+    return _SPLIT_HINT
 
 
 def suggest_upgrade(coalition: str) -> str:

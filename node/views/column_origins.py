@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.evaluation.claims import (
     PermittedGroup,
@@ -22,6 +24,7 @@ from comity.attestation.evaluation.inherited_classes import (
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
+from comity.node.core.heads import list_effective_heads
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
@@ -35,10 +38,11 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.explanation_responses import ColumnOrigin, CopiedColumn
+    from comity.node.client.explanation_responses import ColumnOrigin, CopiedColumn, InheritanceStep
 
 VERSIONS_MAX: Final = 200
 """The maximum number of upstream versions to search for the column in which a class originated."""
+_Path: TypeAlias = "tuple[InheritanceStep, ...]"
 
 
 def find_column_origins(
@@ -61,12 +65,21 @@ def find_column_origins(
         labels |= _collect_input_labels(
             core, governance, list_permitted_groups(intent, permit.claims), output, column
         )
-    origins = _find_origin_columns(core, governance, group, column) if labels else {}
-    labels = _replace_untraced_patterns(governance, labels, origins)
-    return [
-        {"data_class": name, "asset": asset, "column": unescape_column_name(origins.get((name, asset), ""))}
-        for name, asset in sorted(labels)
-    ]
+    start = _Table(output, intent, permit)
+    paths = _find_origin_paths(core, governance, start, column) if labels else {}
+    if untraced := {name for name, _ in labels} - {name for name, _ in paths}:
+        by_name = _find_origin_paths(core, governance, start, column, by_name=True)
+        paths |= {label: path for label, path in by_name.items() if label[0] in untraced}
+    origins: list[ColumnOrigin] = []
+    for name, asset in sorted(_replace_untraced_patterns(governance, labels, paths)):
+        origin: ColumnOrigin = {"data_class": name, "asset": asset, "column": ""}
+        if path := paths.get((name, asset)):
+            origin["column"] = path[-1]["column"] if path[-1]["asset"] else ""
+            origin["path"] = list(path)
+        elif path is not None:
+            origin["column"] = unescape_column_name(column)
+        origins.append(origin)
+    return origins
 
 
 def _replace_untraced_patterns(
@@ -75,12 +88,13 @@ def _replace_untraced_patterns(
     """Replace the labels that come from the name patterns of assets that aren't known to have a matching column.
 
     An asset passes on its patterns whatever its columns are, so such a label doesn't identify an origin. It is replaced
-    by the traced labels of the same class or, if the class has no other label, by one without an asset.
+    by the traced labels of the same class or, if the class has no other label, by one without an asset. A label whose
+    asset didn't fit in a record is replaced in the same way.
     """
     untraced = {
         label
         for label in labels.difference(traced)
-        if label in get_pattern_column_classes(governance, label[1])
+        if not label[1] or label in get_pattern_column_classes(governance, label[1])
     }
     classes = {name for name, _ in untraced}
     remaining = (labels - untraced) | {label for label in traced if label[0] in classes}
@@ -185,47 +199,85 @@ def _collect_input_labels(
     return {label for by_name in labeled for labels in by_name.values() for label in labels}
 
 
-def _find_origin_columns(
-    core: CoalitionCore, governance: Governance, group: PartitionGroup, column: str
-) -> dict[Label, str]:
-    """Map each class of a column to the upstream column to which that class was originally assigned.
+@dataclass(frozen=True, slots=True)
+class _Table:
+    """An output on the way to a class's origin. `version` is `None` if the output has no record."""
+
+    output: PermittedGroup
+    intent: Intent
+    permit: Permit
+    version: MaterializationRecord | None = None
+
+
+def _iter_input_tables(core: CoalitionCore, table: _Table) -> Iterator[_Table]:
+    """Yield an output's inputs, including the other outputs of its step that it reads."""
+    group = table.output.group
+    ids = table.version.inputs if table.version else sorted(group.collect_input_ids())
+    versions = [record.body for record in core.record_set.get_all(ids, MaterializationRecord)]
+    for version in versions:
+        if found := find_permitted_partition(version, core.record_set.get):
+            yield _Table(found, found.intent, found.permit, version)
+    recorded = {version.asset for version in versions}
+    for claim in (claim for claim in table.permit.claims if claim.index in group.parents):
+        parent = PermittedGroup(table.intent.classes[claim.index], claim)
+        if parent.group.asset not in recorded:
+            heads = [head.actuation for head in list_effective_heads(core, parent.group.asset)[-1:]]
+            latest = next((r.body for r in core.record_set.get_all(heads, MaterializationRecord)), None)
+            found = find_permitted_partition(latest, core.record_set.get) if latest else None
+            yield _Table(parent, table.intent, table.permit, latest if found and found.permit == table.permit else None)
+
+
+def _find_origin_paths(
+    core: CoalitionCore, governance: Governance, start: _Table, column: str, *, by_name: bool = False
+) -> dict[Label, _Path]:
+    """Map each class of a column to the path to where it was assigned, nearest first.
 
     The search can follow only the intermediate versions that this node has records for.
+
+    Args:
+        by_name: Whether to also follow names that no record lists. Within a step, an output passes on the classes of
+            all of its inputs' columns. An entry's name patterns also apply to inputs that have no record.
     """
-    own = _get_direct_labels(governance, group, column) | _get_pattern_labels(governance, group.asset, column)
-    origins = dict.fromkeys(own, column)
-    names = _find_source_names(group, [column])
-    queue = deque((version, names) for version in sorted(group.collect_input_ids()))
-    seen = set(queue)
-    for _ in range(VERSIONS_MAX):
-        if not queue:
-            break
-        version, names = queue.popleft()
-        record = core.record_set.get(version, MaterializationRecord)
-        output_details = (
-            find_permitted_partition(record.body, core.record_set.get) if record is not None else None
-        )
-        if record is None or output_details is None:
-            continue
-        columns_by_key = {compute_column_key(name): name for name in record.body.content.columns}
-        version_columns = sorted(
-            {
-                columns_by_key.get(key, name)
-                for name in names
-                if (key := compute_column_key(name)) in columns_by_key or not columns_by_key
-            }
-        )
-        for name in version_columns:
-            labels = _get_direct_labels(governance, output_details.group, name)
-            if columns_by_key:
-                labels |= _get_pattern_labels(governance, record.body.asset, name)
-            origins = dict.fromkeys(labels, name) | origins
-        upstream_names = _find_source_names(output_details.group, version_columns)
-        new = [
-            (source, upstream_names)
-            for source in record.body.inputs
-            if upstream_names and (source, upstream_names) not in seen
-        ]
-        seen.update(new)
-        queue.extend(new)
+    origins: dict[Label, _Path] = {}
+    queue = deque[tuple[_Table, dict[str, _Path]]]([(start, {column: ()})])
+    seen = set[tuple[str, str, bytes, frozenset[str]]]()
+    while queue and len(seen) < VERSIONS_MAX:
+        table, paths = queue.popleft()
+        group = table.output.group
+        upstream: dict[str, _Path] = {}
+        for name, path in paths.items():
+            labels = _get_direct_labels(governance, group, name)
+            if not path or (table.version and table.version.content.columns and not path[-1]["is_absent"]):
+                labels |= _get_pattern_labels(governance, group.asset, name)
+            origins |= dict.fromkeys(labels - origins.keys(), path)
+            for source in sorted(_find_source_names(group, [name])):
+                upstream.setdefault(source, path)
+                if by_name and not group.parents and not group.collect_input_ids():
+                    step: InheritanceStep = {"asset": "", "column": unescape_column_name(source), "is_absent": False}
+                    labels = _get_pattern_labels(governance, group.asset, source)
+                    origins |= dict.fromkeys(labels - origins.keys(), (*path, step))
+        for parent in islice(_iter_input_tables(core, table), VERSIONS_MAX):
+            allows_absent = by_name and parent.permit == table.permit
+            extended = _extend_paths(governance, parent, upstream, allows_absent=allows_absent)
+            version = parent.version
+            key = (parent.output.group.asset, version.partition if version else "", parent.permit.intent, frozenset(extended))
+            if extended and key not in seen:
+                seen.add(key)
+                queue.append((parent, extended))
     return origins
+
+
+def _extend_paths(
+    governance: Governance, table: _Table, paths: dict[str, _Path], *, allows_absent: bool
+) -> dict[str, _Path]:
+    """Continue the paths that lead to an input's columns. The keys are the columns' names."""
+    columns = table.version.content.columns if table.version else ()
+    by_key = {compute_column_key(name): name for name in columns}
+    extended: dict[str, _Path] = {}
+    for source, path in paths.items():
+        name = by_key.get(compute_column_key(source), source)
+        is_absent = bool(columns) and name not in columns
+        if not is_absent or (allows_absent and get_recorded_labels(governance, table.output, name)):
+            asset = table.output.group.asset
+            extended[name] = (*path, {"asset": asset, "column": unescape_column_name(name), "is_absent": is_absent})
+    return extended

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
+from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels, unpack_column_classes
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.access_checks.list_losses import find_opt_out_lists
 from comity.node.client.export_responses import ColumnState, ExportColumn, ExportsResponse, ExportState
@@ -14,6 +14,7 @@ from comity.node.client.export_schemas import ExportKind, ReturnedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance
+from comity.node.derived_state.audit_mode_outcomes import get_predicted_governance_state
 from comity.node.derived_state.export_entries import is_retired
 from comity.node.derived_state.exports import (
     build_review_command,
@@ -32,6 +33,7 @@ from comity.node.derived_state.unclassified_assets import (
 )
 from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.node.derived_state.versions import find_original_version
+from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -223,19 +225,24 @@ def _load_input_table(core: CoalitionCore, asset: str) -> _InputTable | None:
 def _iter_export_columns(
     core: CoalitionCore, governance: Governance, note: ReturnedColumns, kind: ExportKind
 ) -> Iterator[ExportColumn]:
-    inputs = [table for asset in note.inputs if (table := _load_input_table(core, asset)) is not None]
+    tables = {asset: _load_input_table(core, asset) for asset in note.inputs}
+    inputs = [table for table in tables.values() if table is not None]
+    unlisted = [format_local_asset_name(core, asset) for asset, table in tables.items() if not (table and table.columns)]
     lines = [get_export_settings(export) for export in governance.list_exports(note.asset)]
     # An opt-out list has the same ID column as the export, but contributes no values to it.
     opt_out_lists = {format_local_asset_name(core, asset) for asset in find_opt_out_lists(core)}
     shapes = {shape.name: shape for shape in note.shapes}
     labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
+    predicted_personal = _predict_personal_columns(core, governance, note)
     for name in note.columns:
         spelled = escape_column_name(name)
         origins = [fold_case(escape_column_name(source)) for source in note.sources.get(name) or [name]]
-        sources = [(table, origin) for table in inputs for origin in origins if origin in table.columns]
+        if not any(origin in table.columns for table in inputs for origin in origins):
+            origins.append(fold_case(spelled))
+        sources = [(table, origin) for table in inputs for origin in dict.fromkeys(origins) if origin in table.columns]
         is_personal = any(origin in table.personal for table, origin in sources)
         is_personal |= any(label[0] == PERSONAL for label in labels[spelled])
-        is_personal |= name in note.personal
+        is_personal |= name in note.personal or name in predicted_personal
         state = _determine_column_state(lines, spelled, is_personal=is_personal)
         if kind == "any" and state == "undecided":
             state = "withheld"
@@ -244,7 +251,25 @@ def _iter_export_columns(
             for table, origin in sources
             if table.name not in opt_out_lists
         ]
+        if not source_names:
+            assumed = [source for source in note.sources.get(name, ()) if source != ALL_COLUMNS] or [name]
+            source_names = [f"{asset}.{source} (assumed)" for asset in unlisted for source in assumed]
         yield ExportColumn(name, state, shapes.get(name), is_personal, source_names, name in note.personal)
+
+
+def _predict_personal_columns(core: CoalitionCore, governance: Governance, note: ReturnedColumns) -> set[str]:
+    """Return the columns that would inherit the class `personal` from inputs in audit mode, which have no records."""
+    personal = set[str]()
+    for asset in note.inputs:
+        if (state := get_predicted_governance_state(core, asset)) is None:
+            continue
+        classified = unpack_column_classes(governance, state.column_classes)
+        keys = set[bytes]().union(*(keys for label, keys in classified.items() if label[0] == PERSONAL))
+        for name in note.columns:
+            sources = map(escape_column_name, (name, *note.sources.get(name, ())))
+            if any(keys & {ALL_COLUMNS_KEY, *compute_matching_keys(source)} for source in sources):
+                personal.add(name)
+    return personal
 
 
 def _determine_column_state(

@@ -47,6 +47,8 @@ _RECONNECTING_CODES: Final = ("governance_missing", "no_quorum")
 """The codes that are worth waiting for only just after an outage."""
 _UNSENT_ERRORS: Final = (NodeNotRunningError, ConnectTimeoutError, WorkloadUnverifiedError, ExpiredTokenError)
 """The errors that prove that the node didn't act on a request."""
+UNCLASSIFIED_WARNINGS_MAX: Final = 3
+"""The number of one step's unclassified assets that get their own warning, if the warnings aren't summarized."""
 RETRY_INTERVAL_S: Final = 0.5
 """The pause between connection attempts. It can be short, because a refused connection is cheap."""
 
@@ -93,6 +95,7 @@ class RetryingClient(AttestingClient):
             self._outage_started_at = client._outage_started_at  # noqa: SLF001  # an instance of this class
         self._warned: set[str] = set()
         self._unclassified: dict[str, str] | None = None
+        self._unclassified_count = 0
 
     def clock(self) -> float:
         """Return a monotonic time that excludes outages, so that they don't use up a step's other timeouts."""
@@ -133,8 +136,14 @@ class RetryingClient(AttestingClient):
         asset, marker, _ = text.partition(UNCLASSIFIED_MARKER)
         if marker and self._unclassified is not None:
             self._unclassified[asset] = text
-        else:
-            (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+            return
+        if marker:
+            self._unclassified_count += 1
+            if self._unclassified_count > UNCLASSIFIED_WARNINGS_MAX + 1:
+                return
+            if self._unclassified_count > UNCLASSIFIED_WARNINGS_MAX:
+                text = f"More of this step's assets are unclassified. To list them all, run `{REVIEW_COMMAND}`."
+        (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
     @contextmanager
     def summarize_warnings(self) -> Generator[None]:

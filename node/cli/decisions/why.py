@@ -6,6 +6,7 @@ line, and `comity.node.cli.decisions.why_subject` finds the decisions about one 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from comity.node.client.code_schemas import CodeStatement
     from comity.node.client.explanation_responses import (
         BridgeRefusal,
+        ColumnOrigin,
         ExplainedIntent,
         WhyResponse,
         WrittenVersion,
@@ -81,6 +83,8 @@ _UNRECOGNIZED_CODE_MESSAGES: Final = {
     (False, False): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
 }
 """Messages keyed by whether the published reference values include the code, and whether they include the packages."""
+_CLASS_ORIGINS_MAX: Final = 3
+"""The number of origins shown for one class. A name pattern can assign the class in every upstream asset."""
 OPEN_STATUSES: Final = frozenset({"asking", "deferred", "held"})
 
 INVALID_STATE_PHRASES: Final = {
@@ -440,16 +444,7 @@ def _print_column_details(out: Console, explanation: WhyResponse, request: Expla
     decision, column = request["decision"], explanation["column"].casefold()
     if decision is None or not decision["outputs"]:
         return
-    for origin in request["column_classes"]:
-        source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
-        inheritance = (
-            f", inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
-            if origin["asset"] != explanation["name"]
-            else ""
-        )
-        out.print(
-            f"  The column has the class {origin['data_class']}{inheritance or ', assigned in this asset'}."
-        )
+    _print_class_origins(out, explanation, request["column_classes"])
     outputs = [part for part in decision["outputs"] if part["partition"] == explanation["partition"]]
     output = (outputs or decision["outputs"])[0]
     declared = {name.casefold(): name for name in get_declared_columns(request["intent"], output)}
@@ -472,6 +467,36 @@ def _print_column_details(out: Console, explanation: WhyResponse, request: Expla
     elif column in declared and declared[column] not in {*output["columns"], *in_causes}:
         # A cause lists only as many columns as fit, so this column may be among those omitted.
         _print_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
+
+
+def _print_class_origins(out: Console, explanation: WhyResponse, origins: Sequence[ColumnOrigin]) -> None:
+    """Print the nearest places where each of a column's classes was assigned, and the paths from there."""
+    counts = Counter[str]()
+    for origin in sorted(origins, key=lambda origin: (origin["data_class"], len(origin.get("path", ())))):
+        path = origin.get("path", [])
+        if any(
+            other["data_class"] == origin["data_class"] and path and other.get("path", [])[:-1][: len(path)] == path
+            for other in origins
+        ):
+            # A longer path passes through this origin.
+            continue
+        counts[origin["data_class"]] += 1
+        if counts[origin["data_class"]] > _CLASS_ORIGINS_MAX:
+            continue
+        source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
+        inheritance = f"inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
+        place = "assigned in this asset" if origin["asset"] == explanation["name"] else inheritance
+        out.print(f"  The column has the class {origin['data_class']}, {place}.")
+        if len(path) == 1 and origin["column"]:
+            continue
+        for step in path:
+            column = quote_if_needed(step["column"])
+            name = f"{escape_invisible(step['asset'])}.{column}" if step["asset"] else f"{column} in a source table"
+            note = " (not a column there, but the step passes classes on by name)" if step["is_absent"] else ""
+            out.print(f"    from {name}{note}")
+    for name, count in counts.items():
+        if count > _CLASS_ORIGINS_MAX:
+            out.print(f"  The class {name} has {count} origins. To list them all, use --json.")
 
 
 def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:

@@ -6,6 +6,7 @@ The command shows undecided columns with suggestions, prompts for decisions, edi
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import stat
 from codecs import BOM_UTF8
@@ -14,6 +15,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from textwrap import wrap
 from typing import Final
 
 import typer
@@ -27,6 +29,7 @@ from comity.node.cli.rules.policy_publishing import (
 )
 from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
@@ -76,6 +79,9 @@ _PERSONAL_COLUMN_SETTINGS: Final = (
 """The policy entry settings that count as a decision about a column even if the column is personal."""
 _SETTINGS_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
 _NOT_RUN_REASON: Final = "run the export once so that its values can be inspected"
+_TABLE_ROWS_MAX: Final = 40
+"""The number of undecided columns up to which each gets its own row, which is about one screen."""
+_GROUP_WIDTH: Final = 100
 _ACTION_PROMPT: Final = (
     f"Press Enter to accept, type an action ({', '.join(_DECISIONS)}) followed by column names, or type skip"
 )
@@ -514,6 +520,9 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
         out.print(
             f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
         )
+    if len(review.columns) > _TABLE_ROWS_MAX:
+        _print_column_groups(out, review.columns)
+        return
     rows = (
         (
             column.name,
@@ -529,6 +538,24 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
         else "The asset's columns are not known yet. Run it once first."
     )
     print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message)
+
+
+def _print_column_groups(out: Console, columns: list[_UndecidedColumn]) -> None:
+    """Print a wide export's columns, grouped by suggestion and by the input that has columns with the same names."""
+    groups = defaultdict[tuple[str, str, str], list[str]](list)
+    for column in columns:
+        matches = [re.fullmatch(rf"(.+)\.{re.escape(column.name)}( \(.*\))?", name) for name in column.sources]
+        if all(matches):
+            inputs = [match.expand(r"\1\2") for match in matches if match]
+            groups[column.decision, column.reason, format_truncated_list(inputs)].append(column.name)
+        else:
+            text = f"{column.name} (from {format_truncated_list(column.sources)})"
+            groups[column.decision, column.reason, ""].append(text)
+    out.print(f"{len(columns)} columns, grouped by suggestion. To see each column's values, use --json.")
+    for (decision, reason, origin), names in sorted(groups.items()):
+        source = f" from {origin}" if origin else ""
+        out.print(f"{decision}, {format_count(len(names), 'column')}{source}: {reason}")
+        out.print(*(f"  {line}" for line in wrap(", ".join(names), _GROUP_WIDTH, break_long_words=False)))
 
 
 def _print_stored_data_warnings(out: Console, exports: ExportsResponse) -> None:

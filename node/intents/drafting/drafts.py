@@ -33,7 +33,7 @@ from comity.node.derived_state.assets import require_governance, resolve_asset_i
 from comity.node.derived_state.automation_credentials import get_credential_environment
 from comity.node.derived_state.evidence import collect_source_digests
 from comity.node.derived_state.exports import get_column_allowlist
-from comity.node.derived_state.record_limits import require_within_limits
+from comity.node.derived_state.record_limits import require_output_count, require_within_limits
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.derived_state.stricter_rules import find_outdated_columns, require_input_meets_current_policy
@@ -297,6 +297,7 @@ def draft_intent(
     realm = get_mode_environment(way) or get_credential_environment(credential.body)
     ids = resolve_output_asset_ids(core, request)
     outputs = {ids[output.asset]: output for output in request.outputs}
+    require_output_count(len(outputs))
     partition_groups = add_column_annotations(
         core,
         _build_partition_groups(core, request, realm),
