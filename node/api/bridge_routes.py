@@ -117,7 +117,10 @@ from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
 from comity.node.intents.execution.stop_observations import record_stop
 from comity.node.intents.execution.unrecorded_writes import track_unrecorded_writes
-from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
+from comity.node.intents.runs.audit_mode_counting import (
+    record_likely_personal_columns,
+    record_predicted_refusal,
+)
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
@@ -264,6 +267,13 @@ async def report_contact_columns(at: NodeContextParam, body: ContactColumns) -> 
     # A worker's token must cover the asset, just as it must when reporting a refusal.
     await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
     return await at.call_and_respond(record_likely_personal_columns, at.core, body)
+
+
+@routes.post("/predicted-refusals", RefusalResponse)
+async def report_predicted_refusal(at: NodeContextParam, body: RefusalRequest) -> Response:
+    """Report why a step in audit mode would refuse its own output if the policy were enforced."""
+    await at.authorize_request(body)
+    return await at.call_and_respond(record_predicted_refusal, at.core, body)
 
 
 @routes.post("/returned-columns", ReturnedColumns)
@@ -497,7 +507,7 @@ async def record_version_deletion(at: NodeContextParam, body: DeletionRequest) -
 
 @routes.post("/explanations", ExplainResponse)
 async def predict_step_decision(
-    at: NodeContextParam, body: StepRequest, tier: Tier | None = None
+    at: NodeContextParam, body: StepRequest, tier: Tier | None = None, *, in_audit_mode: bool = False
 ) -> Response:
     """Predict the decision on a step without submitting it."""
     await at.authorize_request(body)
@@ -506,7 +516,15 @@ async def predict_step_decision(
 
     def build_explanation() -> ExplainResponse:
         defaults = api_steps.get_step_defaults(at.core, at.dependencies.config, at.workload_name)
-        return explain_step(at.core, body, defaults, reachable, tier)
+        return explain_step(
+            at.core,
+            body,
+            defaults,
+            reachable,
+            tier,
+            assume_missing_inputs=in_audit_mode,
+            in_audit_mode=in_audit_mode,
+        )
 
     return await at.call_and_respond(build_explanation)
 

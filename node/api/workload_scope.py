@@ -34,6 +34,7 @@ LAUNCHER_PATHS: Final = frozenset(
         "/v1/launches/standings",
         "/v1/launches/held",
         "/v1/launches/ended",
+        "/v1/predicted-refusals",
         "/v1/refusals",
         "/v1/governed-assets",
         "/v1/partner-assets",

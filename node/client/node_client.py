@@ -447,6 +447,12 @@ class NodeClient:
 
         return self._post("/v1/refusals", form, RefusalResponse)
 
+    def report_predicted_refusal(self, form: RefusalRequest) -> RefusalResponse:
+        """Report why a step in audit mode would refuse its own output, for `comity audit-mode report`."""
+        from comity.node.client.step_schemas import RefusalResponse
+
+        return self._post("/v1/predicted-refusals", form, RefusalResponse)
+
     def find_undeclared_assets(self, form: TableReadRequest) -> TableReadResponse:
         """Find the governed assets stored in a table that a step reads without declaring it."""
         from comity.node.client.step_schemas import TableReadResponse
@@ -506,15 +512,21 @@ class NodeClient:
 
         return self._post("/v1/deletions", form, DeletionResponse)
 
-    def explain(self, form: StepRequest, tier: int | None = None) -> ExplainResponse:
+    def explain(
+        self, form: StepRequest, tier: int | None = None, *, in_audit_mode: bool = False
+    ) -> ExplainResponse:
         """Predict the decision on a step without submitting it.
 
         `tier` is the trust tier to assume, from 0 to 3. If it is None, the node uses the tier of the request's context
-        or, if there is none, the tier of a governed step.
+        or, if there is none, the tier of a governed step. With `in_audit_mode`, the node assumes that all inputs exist,
+        and that those in audit mode were materialized under their predicted permits.
         """
         from comity.node.client.command_schemas import ExplainResponse
 
-        query = "" if tier is None else f"?tier={tier}"
+        options = ([] if tier is None else [f"tier={tier}"]) + (
+            ["in_audit_mode=true"] if in_audit_mode else []
+        )
+        query = f"?{'&'.join(options)}" if options else ""
         return self._post(f"/v1/explanations{query}", form, ExplainResponse)
 
     def get_governed_assets(self) -> GovernedAssetsResponse:

@@ -42,6 +42,7 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
         unclassed: the declared columns that no policy lists and that have not inherited a class.
         contacts: the columns whose values look personal, each mapped to the kind of its values.
         newest_run: the digest of the latest run's ID, used to recognize a retry of that run after the node restarts.
+        is_reported: whether the step predicted this refusal, because the node can't.
     """
 
     outcome: str
@@ -62,6 +63,7 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
     unclassed: list[str] = []
     contacts: dict[str, str] = {}
     newest_run: bytes = b""
+    is_reported: bool = False
 
     @property
     def reason_key(self) -> str:
@@ -94,9 +96,9 @@ def get_predicted_governance_state(core: CoalitionCore, asset: str) -> Governanc
     Returns `None` if the asset has not been materialized yet.
     """
     if core.read_audit_mode().covers(asset):
-        for row in core.store.list_observations(asset):
-            state = decode_audit_mode_outcome(row).state
-            if state:
+        outcomes = map(decode_audit_mode_outcome, core.store.list_observations(asset))
+        for outcome in sorted(outcomes, key=lambda each: each.noted, reverse=True):
+            if state := outcome.state:
                 with contextlib.suppress(DecodeError):
                     return decode(state, GovernanceState, BODY_BYTES_MAX)
     return None

@@ -39,6 +39,7 @@ from comity.node.client.stored_data_schemas import INSPECTION
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.audit_mode_outcomes import get_predicted_governance_state
 from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.derived_state.code_reviews import add_review_details_to_needs
 from comity.node.derived_state.evidence import build_dry_run_assumptions
@@ -105,6 +106,7 @@ def explain_step(
     tier: int | None = None,
     *,
     assume_missing_inputs: bool = False,
+    in_audit_mode: bool = False,
 ) -> ExplainResponse:
     """Predict the decision on a step without submitting it, and explain what would unblock a deferral.
 
@@ -115,6 +117,8 @@ def explain_step(
             request without evidence gets the default tier of a governed step, because no code is measured here.
         assume_missing_inputs: Whether to assume that inputs exist even if they have not been materialized. By default,
             the step is deferred until they exist.
+        in_audit_mode: Whether to assume that the inputs in audit mode were materialized under their predicted permits,
+            and that filter lists are current.
 
     Raises:
         `RequestRefusedError`: if no intent can be drafted for the step.
@@ -131,7 +135,8 @@ def explain_step(
                 coalition_core,
                 coalition_request,
                 get_coalition_defaults(coalition_core, defaults),
-                missing,
+                missing
+                | (collect_audit_mode_inputs(coalition_core, coalition_request) if in_audit_mode else {}),
                 tier,
             )
         except RequestRefusedError as exc:
@@ -164,7 +169,11 @@ def explain_step(
         [explain_in_coalition(decider, coalition_request) for decider, coalition_request in requests.items()],
     )
     # Skip this check for draft policies, because a trial of a draft reports only what its rules would decide.
-    if response.outcome in PERMITTED_OUTCOMES and core in core.coalitions and not is_inspection:
+    if (
+        response.outcome in PERMITTED_OUTCOMES
+        and core in core.coalitions
+        and not (is_inspection or in_audit_mode)
+    ):
         try:
             require_step_filter_lists_current(
                 core, request, (obligation for out in response.outputs for obligation in out.obligations)
@@ -172,6 +181,12 @@ def explain_step(
         except RequestRefusedError as exc:
             return _convert_error_to_deferral(exc)
     return response
+
+
+def collect_audit_mode_inputs(core: CoalitionCore, request: StepRequest) -> dict[str, GovernanceState]:
+    """Return the predicted state of each input that was materialized in audit mode, by fully qualified asset ID."""
+    read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
+    return {name: state for name in read if (state := get_predicted_governance_state(core, name)) is not None}
 
 
 def add_candidate_input_partitions(request: StepRequest) -> StepRequest:

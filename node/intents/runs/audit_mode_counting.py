@@ -7,6 +7,7 @@ lineage, so they are evaluated as if they had been materialized under their pred
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,7 +22,7 @@ from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.problems import RequestRefusedError, format_clause
-from comity.node.client.step_schemas import CodedReason, StepRequest
+from comity.node.client.step_schemas import CodedReason, RefusalRequest, RefusalResponse, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.audit_mode_outcomes import (
@@ -31,11 +32,11 @@ from comity.node.derived_state.audit_mode_outcomes import (
     AuditModeOutcome,
     compute_active_policy_digest,
     decode_audit_mode_outcome,
-    get_predicted_governance_state,
 )
 from comity.node.derived_state.cause_display import rank_causes_by_outcome
 from comity.node.intents.deciding.explanations import (
     build_hypothetical_context,
+    collect_audit_mode_inputs,
     compute_reachability_limits,
     find_missing_input_partitions,
     list_counting_warnings,
@@ -48,6 +49,7 @@ from comity.node.intents.drafting.credentials_and_tickets import (
 from comity.node.intents.drafting.drafts import is_governed, resolve_output_asset_ids
 from comity.node.intents.drafting.input_hints import format_missing_input_hint
 from comity.node.intents.runs.launches import RETRYABLE_CODES
+from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.coded_reasons import (
     convert_cause_to_reason,
     convert_need_to_reason,
@@ -70,12 +72,15 @@ HEARTBEAT_GAP_S: Final = 180
 """
 MESSAGE_CHARS_MAX: Final = 500
 """Maximum length of one reason's message or hint."""
+REFUSAL_CHARS_MAX: Final = 2_000
+"""Maximum length of a refusal that a step predicts, which includes its remedy."""
 STORED_INPUTS_MAX: Final = 64
 """Maximum number of inputs listed in one observation."""
 STORED_COLUMNS_MAX: Final = 1_024
 """Maximum number of unclassified columns listed in one observation."""
 RUNS_COUNTED_MAX: Final = 10_000
 """Number of recent combinations of run, asset, and reason to remember, so that retries are not counted twice."""
+_REPORTED_REFUSAL_HINT: Final = "change the asset or the policy as described, and run it again"
 _USE_VERSIONED_STORE_HINT: Final = (
     "use GovernedFilesIOManager or GovernedDuckDBIOManager for the asset, since they can roll back to the"
     " previous version and isolate results"
@@ -129,7 +134,11 @@ class AuditModeCounter:
                 known = {
                     row.reason: decode_audit_mode_outcome(row) for row in core.store.list_observations(asset)
                 }
-                for finding in findings:
+                # A step that is evaluated again doesn't repeat the refusals that it has reported.
+                reported = [
+                    each for each in known.values() if each.is_reported and each.newest_run == run_digest
+                ]
+                for finding in _add_refusals(findings, reported):
                     before = known.get(finding.reason_key, finding)
                     is_new = self._remember_if_new(request.run, asset, finding.reason_key)
                     is_new &= before.newest_run != run_digest
@@ -158,6 +167,64 @@ class AuditModeCounter:
         if len(self._counted) > RUNS_COUNTED_MAX:
             self._counted.popitem(last=False)
         return is_new
+
+
+def _add_refusals(
+    findings: list[AuditModeOutcome], refusals: list[AuditModeOutcome]
+) -> list[AuditModeOutcome]:
+    """Add the refusals that a step has reported to the node's own findings for an asset."""
+    if not refusals or not findings:
+        return findings
+    refused = {finding.cause.code for finding in findings if finding.outcome == "refuse"}
+    added = [
+        msgspec.structs.replace(
+            findings[0], outcome="refuse", cause=each.cause, needs=[], hint=each.hint, is_reported=True
+        )
+        for each in refusals
+        if each.cause.code not in refused
+    ]
+    return [finding for finding in findings if finding.outcome != "execute"] + added
+
+
+def record_predicted_refusal(core: CoalitionCore, request: RefusalRequest) -> RefusalResponse:
+    """Add a refusal that only the step can predict, such as a dbt model that can't be restricted, to its run's results.
+
+    The request is ignored unless its cause is known and the run is the latest of the asset in audit mode.
+    """
+    now = core.clock.now()
+    page = find_catalog_entry(request.codes[0], "bridge", "cause", "node") if request.codes else None
+    if page is None:
+        return RefusalResponse(now)
+    cause = CodedReason(page.code, message=format_clause(request.message)[:REFUSAL_CHARS_MAX])
+    refusal = AuditModeOutcome("refuse", cause, hint=_REPORTED_REFUSAL_HINT)
+    for coalition in core.coalitions.list_active_cores():
+        for name in request.assets:
+            _save_refusal(coalition, resolve_asset_id(coalition, name), sha256(request.run.encode()), refusal)
+    return RefusalResponse(now)
+
+
+def _save_refusal(core: CoalitionCore, asset: str, run_digest: bytes, refusal: AuditModeOutcome) -> None:
+    known = {row.reason: decode_audit_mode_outcome(row) for row in core.store.list_observations(asset)}
+    noted = max((each.noted for each in known.values()), default=0.0)
+    latest = [each for each in known.values() if each.noted == noted and each.newest_run == run_digest]
+    if all(each.outcome == UNGOVERNED for each in latest):
+        return
+    now = core.clock.now()
+    with core.store.open_batch():
+        for finding in _add_refusals(latest, [refusal]):
+            before = known.get(finding.reason_key, refusal)
+            is_new = before.newest_run != run_digest
+            counted = msgspec.structs.replace(
+                finding,
+                runs=before.runs + is_new,
+                partitions=before.partitions + is_new * finding.partitions // max(finding.runs, 1),
+                since=before.since or now,
+                # An outcome of `execute` keeps the earlier time, so that the report no longer shows it as current.
+                noted=math.nextafter(noted, math.inf),
+            )
+            core.store.save_observation(
+                ObservationRow(asset, finding.reason_key, msgspec.json.encode(counted), now)
+            )
 
 
 def record_likely_personal_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
@@ -214,10 +281,7 @@ def _collect_findings_by_asset(
 
     An asset that would be fully permitted gets a single item that states this outcome.
     """
-    read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
-    audit_mode_inputs = {
-        name: state for name in read if (state := get_predicted_governance_state(core, name)) is not None
-    }
+    audit_mode_inputs = collect_audit_mode_inputs(core, request)
     others = [
         entry for entry in request.inputs if resolve_asset_id(core, entry.asset) not in audit_mode_inputs
     ]
@@ -386,10 +450,16 @@ def _iter_outcome_findings(
         return
     needs = [convert_need_to_reason(need) for need in group_outcome.needs]
     rule_messages = core.get_rule_explanations()
+    traced = {note.name.casefold() for note in group.column_notes if note.sources}
     for mode, cause in rank_causes_by_outcome(core, group_outcome.causes):
         # Report each cause under its own outcome, because a restricting rule still applies once nothing else blocks the
         # step.
         outcome = group_outcome.mode if mode is OutcomeKind.EXECUTE else mode
+        # The permit only withholds such a column, but the step fails if it has the column.
+        if cause.code == "personal_kept" and traced.intersection(
+            str(cause.parameters.get("columns", "")).casefold().split(",")
+        ):
+            outcome = OutcomeKind.REFUSE
         yield AuditModeOutcome(outcome.value, convert_cause_to_reason(cause, rule_messages), needs)
     if not group_outcome.causes:
         yield AuditModeOutcome(group_outcome.mode.value, CodedReason(group_outcome.mode), needs)

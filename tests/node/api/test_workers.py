@@ -170,6 +170,9 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         "/v1/refusals": lambda its: its.report_refusal(
             RefusalRequest("run-1", "plain/b", ["plain/b"], "said by nobody")
         ),
+        "/v1/predicted-refusals": lambda its: its.report_predicted_refusal(
+            RefusalRequest("run-1", "plain/b", ["plain/b"], "refused")
+        ),
         "/v1/steps/{intent}/columns": lambda its: its.get_compared_columns(intent),
         "/v1/contact-columns": lambda its: its.report_contact_columns(ContactColumns("plain/b", {})),
         "/v1/column-classes": lambda its: its.find_column_classes(ColumnClassesRequest("plain/b", [])),

@@ -18,7 +18,7 @@ from comity.node.cli.rules.audit_mode import print_audit_mode_report
 from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
+from comity.node.client.step_schemas import InputSpec, OutputSpec, RefusalRequest, StepRequest
 from comity.node.intents.deciding.decisions import submit_step
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import is_covered_by_audit_mode
@@ -26,6 +26,7 @@ from comity.node.intents.runs.audit_mode_counting import (
     RETENTION_DAYS,
     AuditModeCounter,
     record_audit_mode_heartbeat,
+    record_predicted_refusal,
 )
 from comity.node.intents.runs.held_run_updates import update_held_run
 from comity.node.intents.runs.launches import RefusalBackoff, get_run_status, submit_launched_step
@@ -102,6 +103,34 @@ async def test_audit_mode_input_is_treated_as_permitted(
         ("defer", "input_without_lineage"),
         ("defer", "approval_missing"),
     ]
+
+
+async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    seen = Observing()
+
+    def report(run: str, code: str = "restriction_not_enforceable") -> None:
+        record_predicted_refusal(seen.core, RefusalRequest(run, "step", ["plain/a"], "No.", [code]))
+
+    def list_current() -> list[tuple[str, int]]:
+        return [row[:2] for row in seen.said("outcome", "runs", "in_newest") if row[2]]
+
+    seen.note(form("plain/a", run="first"))
+    report("other")
+    report("first", "unknown_code")
+    assert list_current() == [("execute", 1)]
+    report("first")
+    report("first")
+    assert list_current() == [("refuse", 1)]
+    await trio.sleep(1)
+    seen.note(form("plain/a", run="first"))
+    assert list_current() == [("refuse", 1)]
+    await trio.sleep(1)
+    seen.note(form("plain/a", run="second"))
+    assert list_current() == [("execute", 2)]
+    report("second")
+    assert list_current() == [("refuse", 2)]
 
 
 async def test_audit_mode_uses_are_still_reported_after_audit_mode_ends(
