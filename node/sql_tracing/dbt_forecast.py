@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache, partial
 from typing import Final
 
-from comity.node.sql_tracing.columns import (
-    ALL_COLUMNS,
-    MACRO_PLACEHOLDER,
-    PLACEHOLDER_PREFIX,
-    UNNAMED_PREFIX,
-    SqlSources,
-)
+from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX, SqlSources
+from comity.node.sql_tracing.dbt_gaps import fill_gaps, format_macro_call, replace_unparsable_queries
+from comity.node.sql_tracing.dbt_templates import TemplateReader
 from comity.node.sql_tracing.sources import trace_column_sources
 
 CACHED_MODELS_MAX: Final = 4_096
@@ -56,14 +54,32 @@ def _replace_references(code: str) -> str:
 
 @lru_cache(maxsize=CACHED_MODELS_MAX)
 def predict_column_sources(code: str, dialect: str, *, with_tables: bool = False) -> SqlSources:
-    """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja."""
-    sql = replace_jinja(code)
-    sources = trace_column_sources(sql, dialect, with_tables=with_tables)
-    if sources.is_parsed or sql != _replace_references(code):
-        return sources
-    # The database may accept SQL that sqlglot can't parse. In that case, any word could be a column name.
-    words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
-    return SqlSources([(word, frozenset({ALL_COLUMNS})) for word in words], complete=False)
+    """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja.
+
+    A source that is in doubt is left out. The check of the compiled SQL finds a missing source, but nothing removes a
+    class that a column has inherited from a wrong one.
+    """
+    trace = partial(trace_column_sources, dialect=dialect, with_tables=with_tables, omits_doubtful=True)
+    sql, is_exact = _approximate_sql(code, dialect)
+    sources = trace(sql)
+    if not sources.is_parsed:
+        # sqlglot may be missing, or raise any exception.
+        with suppress(Exception):
+            sources = trace(replace_unparsable_queries(sql, dialect))
+        is_exact = False
+    return replace(sources, complete=sources.complete and is_exact)
+
+
+def _approximate_sql(code: str, dialect: str) -> tuple[str, bool]:
+    """Return a model's code as SQL with placeholders, and whether no part of the code was left out."""
+    if "{" not in code:
+        return code, True
+    reader = TemplateReader(dialect)
+    try:
+        sql, has_dropped = fill_gaps(reader.read(code))
+    except Exception:  # noqa: BLE001  # Jinja may be missing, and compiled SQL may not be a valid template
+        return replace_jinja(code), True
+    return sql, not (has_dropped or reader.has_guessed)
 
 
 def _format_table_placeholder(call: re.Match[str]) -> str:
@@ -80,12 +96,7 @@ def _format_macro_placeholder(macro: re.Match[str]) -> str:
 
     Every identifier in the macro's string arguments becomes an argument of the call.
     """
-    names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_STRING_LITERAL.findall(macro[0])))
-    return f"{MACRO_PLACEHOLDER}({', '.join(map(_quote_identifier, names))})"
-
-
-def _quote_identifier(name: str) -> str:
-    return ".".join(f'"{part}"' for part in name.split("."))
+    return format_macro_call(" ".join(_STRING_LITERAL.findall(macro[0])))
 
 
 def compute_transitive_sources(queries: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:

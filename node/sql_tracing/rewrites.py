@@ -13,12 +13,14 @@ from collections.abc import Container, Iterable
 from typing import Any, Final
 
 from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, PLACEHOLDER_PREFIX, UNNAMED_PREFIX
-from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_union_branches, scopes
+from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_nodes, list_union_branches, scopes
 
 TENTATIVE_TABLE: Final = f"{PLACEHOLDER_PREFIX}perhaps"
 """The placeholder table for a column that an unknown table might have. The column counts as a source only when lineage
 is predicted without the database's schema.
 """
+WHOLE_ROW: Final = f"{PLACEHOLDER_PREFIX}row"
+"""The name of the unknown column that marks a value that contains a whole row, as `to_json(p)` does."""
 _NON_VALUE_CLAUSES: Final = (
     "where",
     "group",
@@ -37,9 +39,9 @@ class AmbiguousLineageError(Exception):
     """The number, names, or order of some columns can't be determined, so every column's lineage is uncertain."""
 
 
-def make_unknown_column() -> Any:
+def make_unknown_column(name: str = "doubt") -> Any:
     """Create a reference to a column that no table has, to mark a value whose sources are unknown."""
-    return exp.column("doubt", table=f"{PLACEHOLDER_PREFIX}doubt")
+    return exp.column(name, table=f"{PLACEHOLDER_PREFIX}doubt")
 
 
 def strip_duplicate_suffix(name: str) -> str:
@@ -58,33 +60,31 @@ def simplify_query(tree: Any, dialect: str) -> Any:
     This lowercases identifiers and gives every result column a name. It also drops clauses such as WHERE and ORDER BY,
     whose values don't end up in the result.
     """
-    for name in tree.find_all(exp.Identifier):
+    for name in list_nodes(tree, exp.Identifier):
         name.meta[PLACEHOLDER_PREFIX] = name.name
         name.set("this", name.name.lower())
-    for pivot in reversed(list(tree.find_all(exp.Pivot))):
+    for pivot in reversed(list_nodes(tree, exp.Pivot)):
         tree = _replace_unpivot(tree, pivot)
-    for query in list(tree.find_all(exp.Select, exp.SetOperation, exp.Subquery)):
+    for query in list_nodes(tree, exp.Select, exp.SetOperation, exp.Subquery):
         for key in _NON_VALUE_CLAUSES:
             query.set(key, None)
-    for join in list(tree.find_all(exp.Join)):
+    for join in list_nodes(tree, exp.Join):
         join.set("on", None)
-    for select in list(tree.find_all(exp.Select)):
-        select.set(
-            "expressions",
-            [_name_select_item(column, index, dialect) for index, column in enumerate(select.selects)],
-        )
-    for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
+    for select in list_nodes(tree, exp.Select):
+        items = [_name_select_item(column, index, dialect) for index, column in enumerate(select.selects)]
+        select.set("expressions", _replace_macro_items(items))
+    for part in reversed(list_nodes(tree, exp.Count, exp.Exists, exp.Window)):
         # `count(COLUMNS(*))` expands to several columns.
         if not part.find(exp.Columns):
             part.replace(part.this if isinstance(part, exp.Window) else exp.Null())
     if dialect == "postgres":
-        for unnest in tree.find_all(exp.Unnest):
+        for unnest in list_nodes(tree, exp.Unnest):
             # In PostgreSQL, the alias of an `unnest` table is also the name of its column.
             has_star = any(column.is_star for column in unnest.parent_select.selects)
             if unnest.alias and not unnest.alias_column_names and not has_star:
                 unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
         return tree
-    for dot in list(tree.find_all(exp.Dot)):
+    for dot in list_nodes(tree, exp.Dot):
         _convert_receiver_to_column(dot)
     return tree
 
@@ -92,13 +92,23 @@ def simplify_query(tree: Any, dialect: str) -> Any:
 def _name_select_item(item: Any, index: int, dialect: str) -> Any:
     if isinstance(item, exp.Columns) and isinstance(item.this, exp.Star):
         return item.this
-    if _is_macro(item):
-        return exp.Star()
-    if isinstance(item, (exp.Alias, exp.Star)) or (isinstance(item, exp.Column) and item.is_star):
+    if (
+        _is_macro(item)
+        or isinstance(item, (exp.Alias, exp.Star))
+        or (isinstance(item, exp.Column) and item.is_star)
+    ):
         return item
     has_name = isinstance(item, exp.Column) or (dialect == "postgres" and isinstance(item, exp.Cast))
     name = item.output_name if has_name else ""
     return exp.Alias(this=item, alias=exp.to_identifier(name or f"{UNNAMED_PREFIX}{index}x"))
+
+
+def _replace_macro_items(items: list[Any]) -> list[Any]:
+    """Replace the macros that stand for a SELECT's unlisted columns with one star, which repeats no listed column."""
+    listed = [item for item in items if not _is_macro(item)]
+    if len(listed) == len(items) or any(item.is_star for item in listed):
+        return listed
+    return [*listed, exp.Star(except_=[exp.column(item.alias) for item in listed])]
 
 
 def _is_macro(part: Any) -> bool:
@@ -173,13 +183,13 @@ def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) 
     Raises:
         AmbiguousLineageError: if a misread expression affects more than one result column.
     """
-    if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
+    if list_nodes(tree, exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise AmbiguousLineageError
-    by_position = any(not union.args.get("by_name") for union in tree.find_all(exp.SetOperation)) or any(
+    by_position = any(not union.args.get("by_name") for union in list_nodes(tree, exp.SetOperation)) or any(
         alias.columns and isinstance(alias.parent, (exp.CTE, exp.Subquery))
-        for alias in tree.find_all(exp.TableAlias)
+        for alias in list_nodes(tree, exp.TableAlias)
     )
-    for select in list(tree.find_all(exp.Select)):
+    for select in list_nodes(tree, exp.Select):
         _require_unambiguous_stars(select, by_position=by_position)
         for item in (column for column in select.selects if isinstance(column, exp.Alias)):
             parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
@@ -188,7 +198,7 @@ def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) 
                 raise AmbiguousLineageError
             if _may_expand_to_several_columns(item, dialect) and item.alias.startswith(UNNAMED_PREFIX):
                 raise AmbiguousLineageError
-    for part in list(tree.find_all(exp.SetOperation, exp.Subquery)):
+    for part in list_nodes(tree, exp.SetOperation, exp.Subquery):
         if isinstance(part, exp.Subquery) and isinstance(part.this, exp.Table) and part.alias:
             raise AmbiguousLineageError
         if part.args.get("by_name"):
@@ -241,12 +251,12 @@ def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
 
     If the column that is read can't be determined, insert the placeholder for unknown sources.
     """
-    aliases = {alias.alias for alias in tree.find_all(exp.Alias)}
-    for part in reversed(list(tree.walk())):
+    aliases = {alias.alias for alias in list_nodes(tree, exp.Alias)}
+    for part in reversed(list_nodes(tree)):
         item = part.parent if isinstance(part, exp.Star) and isinstance(part.parent, exp.Column) else part
         if isinstance(part, (exp.Star, exp.Columns, exp.PositionalColumn)):
             if not isinstance(item.parent, exp.Select):
-                item.replace(make_unknown_column())
+                item.replace(make_unknown_column(WHOLE_ROW))
         elif (
             isinstance(part, exp.Column) and part.db and (part.parts[0].name in columns or part.db in aliases)
         ):
@@ -280,28 +290,34 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
     Raises:
         AmbiguousLineageError: if the columns of some part of the query are unknown.
     """
-    for select in tree.find_all(exp.Select):
+    selects = list_nodes(tree, exp.Select)
+    for select in selects:
         select.set("expressions", [_ensure_alias(column) for column in select.selects])
-    for select in reversed(list(tree.find_all(exp.Select))):
+    for select in reversed(selects):
         _resolve_lateral_aliases(select, unique_aliases)
         if select is not tree:
             _mark_shadowed_columns(select, dialect)
-    for part in list(tree.find_all(exp.Column, exp.TableColumn)):
+    for part in list_nodes(tree, exp.Column, exp.TableColumn):
         if not part.text("table"):
-            part.replace(
-                exp.column(part.name, TENTATIVE_TABLE) if _is_macro(part.parent) else make_unknown_column()
-            )
+            unknown = make_unknown_column(WHOLE_ROW) if _is_row_as_json(part) else make_unknown_column()
+            part.replace(exp.column(part.name, TENTATIVE_TABLE) if _is_macro(part.parent) else unknown)
         elif part.text("db"):
             part.replace(exp.column(part.name, part.table))
-    for union in reversed(list(tree.find_all(exp.SetOperation))):
+    for union in reversed(list_nodes(tree, exp.SetOperation)):
         _align_union_columns(union)
-    for table in list(tree.find_all(exp.Table)):
+    for table in list_nodes(tree, exp.Table):
         # sqlglot follows only one iteration of a recursive CTE.
         if (cte := find_referenced_cte(table)) is not None and any(
             ancestor is cte for ancestor in _iter_ancestors(table)
         ):
             for item in list_union_branches(cte.this)[0].selects:
                 _add_sources(item, [make_unknown_column()])
+
+
+def _is_row_as_json(part: Any) -> bool:
+    """Check for `to_json(p)`. Elsewhere, `p` is more likely a column that has the same name as its table."""
+    is_converted = isinstance(part.parent, exp.JSONFormat) or "to_json" in part.parent.name.lower()
+    return isinstance(part, exp.TableColumn) and is_converted
 
 
 def _ensure_alias(item: Any) -> Any:
@@ -316,7 +332,8 @@ def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> Non
     """Resolve references to earlier aliases in the same SELECT, as in `SELECT a AS b, b + 1`."""
     earlier: dict[str, Any] = {}
     for item in select.selects:
-        for column in list(scopes.find_all_in_scope(item, exp.Column)):
+        is_copy = isinstance(item.this, exp.Column)
+        for column in [item.this] if is_copy else list(scopes.find_all_in_scope(item, exp.Column)):
             aliased_item = (
                 None if column.table or column.name not in unique_aliases else earlier.get(column.name)
             )
@@ -344,16 +361,14 @@ def _mark_shadowed_columns(select: Any, dialect: str) -> None:
     expanded_sources: list[Any] = []
     for item in select.selects:
         is_expanded = _may_expand_to_several_columns(item, dialect)
-        source_columns = (
-            [make_unknown_column()]
-            if item.find(exp.Query, exp.TableColumn)
-            else list(item.find_all(exp.Column))
-        )
-        if strip_duplicate_suffix(item.alias) in repeated:
+        source_columns = list_nodes(item, exp.Column) if is_expanded else []
+        if is_expanded and item.find(exp.Query, exp.TableColumn):
+            source_columns = [make_unknown_column()]
+        if repeated and strip_duplicate_suffix(item.alias) in repeated:
             _add_sources(item, [make_unknown_column()])
         elif expanded_sources:
             _add_sources(item, [column.copy() for column in expanded_sources])
-        expanded_sources += source_columns if is_expanded else ()
+        expanded_sources += source_columns
 
 
 def _align_union_columns(union: Any) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX
 from comity.node.sql_tracing.rewrites import strip_duplicate_suffix
-from comity.node.sql_tracing.tables import exp, find_referenced_cte, scopes
+from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_nodes, scopes
 
 _ROW_AGGREGATES: Final = (exp.ArgMax, exp.ArgMin, exp.First, exp.Last, exp.AnyValue)
 """Aggregates that return their first argument from one row. Any other argument only selects that row."""
@@ -26,7 +26,7 @@ def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
 
     The query must already have been through `simplify_query`. Return whether anything was replaced.
     """
-    calls = list(tree.find_all(*_ROW_AGGREGATES))
+    calls = list_nodes(tree, *_ROW_AGGREGATES)
     if not calls or _has_unclear_names(tree):
         return False
     rows = [(call, alias) for call in calls if (alias := _find_row_alias(call, tree, table_columns))]

@@ -21,6 +21,7 @@ def trace_column_sources(
     result: Sequence[str] | None = None,
     *,
     with_tables: bool = False,
+    omits_doubtful: bool = False,
 ) -> SqlSources:
     """Find the table columns that each result column of a SQL query is derived from.
 
@@ -35,13 +36,20 @@ def trace_column_sources(
             in this order.
         with_tables: whether to prefix each source with its table's lowercase name, if the table is certain. Use
             `split_source` to separate the two.
+        omits_doubtful: whether to report fewer sources, rather than extra ones, where the lineage is uncertain. This is
+            safe only for a prediction that is checked later.
     """
     try:
         from comity.node.sql_tracing.tracing import trace_with_sqlglot
 
         # pyright sees this module under two names.
         trace: Any = trace_with_sqlglot
-        return cast("SqlSources", trace(sql, dialect, column_lookup, result, with_tables=with_tables))
+        return cast(
+            "SqlSources",
+            trace(
+                sql, dialect, column_lookup, result, with_tables=with_tables, omits_doubtful=omits_doubtful
+            ),
+        )
     except Exception:  # noqa: BLE001  # sqlglot may be missing, or raise any exception
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]
         return SqlSources(columns, complete=result is not None, is_parsed=False)

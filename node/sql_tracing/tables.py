@@ -10,8 +10,25 @@ from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, TAB
 
 exp: Any = import_module("sqlglot").exp
 scopes: Any = import_module("sqlglot.optimizer.scope")
+# sqlglot 30 added a base class above `Expression`.
+_Node: Any = getattr(exp, "Expr", exp.Expression)
 
 ALL_SOURCES: Final = frozenset({ALL_COLUMNS})
+
+
+def list_nodes(tree: Any, *types: type) -> list[Any]:
+    """List a syntax tree's nodes of the given types, or all of them, breadth first.
+
+    This is faster than sqlglot's `find_all`, and walking the tree is the main cost of a trace.
+    """
+    nodes = [tree]
+    for node in nodes:
+        for value in node.args.values():
+            if isinstance(value, _Node):
+                nodes.append(value)
+            elif isinstance(value, list):
+                nodes += [child for child in value if isinstance(child, _Node)]  # pyright: ignore[reportUnknownVariableType]
+    return [node for node in nodes if isinstance(node, types)] if types else nodes
 
 
 class QueryTables:
@@ -23,15 +40,24 @@ class QueryTables:
         columns: for each table, a mapping from the column names that the query uses to the real column names.
         unknown: the tables whose schema is unknown. In `columns`, each of these tables has a placeholder that stands
             for any columns that aren't listed.
+        has_omitted: whether a doubtful source was left out, which happens only with `omits_doubtful`.
     """
 
     def __init__(
-        self, tree: Any, dialect: str, column_lookup: ColumnLookup | None, *, with_tables: bool = False
+        self,
+        tree: Any,
+        dialect: str,
+        column_lookup: ColumnLookup | None,
+        *,
+        with_tables: bool = False,
+        omits_doubtful: bool = False,
     ) -> None:
         self.columns: dict[str, dict[str, frozenset[str]]] = {}
         self.unknown: set[str] = set()
+        self.has_omitted = False
+        self._omits_doubtful = omits_doubtful
         self._prefixes: dict[str, str] = {}
-        for table in list(tree.find_all(exp.Table)):
+        for table in list_nodes(tree, exp.Table):
             if table.this.find(exp.Column):
                 continue
             if find_referenced_cte(table) is not None:
@@ -41,7 +67,8 @@ class QueryTables:
                 f"{PLACEHOLDER_PREFIX}{len(self.columns)}",
                 [new.lower() for new in table.alias_column_names],
             )
-            if with_tables and all(isinstance(part, exp.Identifier) for part in table.parts):
+            is_named = all(isinstance(part, exp.Identifier) for part in table.parts)
+            if with_tables and is_named and not table.name.startswith(PLACEHOLDER_PREFIX):
                 self._prefixes[name] = ".".join(part.name for part in table.parts) + TABLE_SEPARATOR
             if isinstance(table.this, exp.GenerateSeries):
                 self.columns[name] = dict.fromkeys(
@@ -62,6 +89,11 @@ class QueryTables:
             for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
                 table.set(key, value)
 
+    def resolve_doubt(self, possible: frozenset[str]) -> frozenset[str]:
+        """Return the sources to report for a value that may derive from any of the `possible` ones."""
+        self.has_omitted = self._omits_doubtful
+        return frozenset() if self._omits_doubtful else possible
+
     def collect_column_names(self) -> set[str]:
         """Return the names of the known columns of all tables in the query."""
         return {name for columns in self.columns.values() for name in columns}
@@ -73,19 +105,21 @@ class QueryTables:
         """
         referenced_names = find_possible_column_names(tree)
         sources = set(referenced_names if self.unknown else ())
-        for table in tree.find_all(exp.Table):
+        identifiers = list_nodes(tree, exp.Identifier)
+        has_positions = bool(list_nodes(tree, exp.PositionalColumn))
+        for table in list_nodes(tree, exp.Table):
             columns = self.columns.get(table.name, {})
-            is_whole = bool(columns) and self._may_read_all_columns(tree, table)
+            is_whole = bool(columns) and (has_positions or self._may_read_all_columns(table, identifiers))
             sources.update(*(real for name, real in columns.items() if is_whole or name in referenced_names))
         return frozenset(sources)
 
-    def _may_read_all_columns(self, tree: Any, table: Any) -> bool:
+    def _may_read_all_columns(self, table: Any, identifiers: list[Any]) -> bool:
         """Check whether the query may read columns of a table without mentioning them by name."""
         if isinstance(table.parent, exp.Pivot):
             return not table.parent.args.get("group")
         select = table.find_ancestor(exp.Select)
         is_joined_to_table = isinstance(getattr(table.parent, "parent", None), (exp.Table, exp.Subquery))
-        if not isinstance(table.parent, (exp.From, exp.Join)) or tree.find(exp.PositionalColumn):
+        if not isinstance(table.parent, (exp.From, exp.Join)):
             return True
         enclosing = table.find_ancestor(exp.Subquery)
         if is_joined_to_table and enclosing is not None and enclosing.alias:
@@ -96,7 +130,7 @@ class QueryTables:
                 is_qualified_star = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
                 if not is_qualified_star and part.find_ancestor(exp.Select) is select:
                     return True
-        return any(self._may_refer_to_whole_row(table, name) for name in tree.find_all(exp.Identifier))
+        return any(self._may_refer_to_whole_row(table, name) for name in identifiers)
 
     def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
         """Check whether an identifier may refer to a whole table row, as in `to_json(p)`, `p.*`, or `p.to_json`."""
@@ -120,14 +154,14 @@ class QueryTables:
         """
         all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
-        for union in tree.find_all(exp.SetOperation):
+        for union in list_nodes(tree, exp.SetOperation):
             sides = [
                 any(self._iter_starred_unknown_tables(by_query[id(select)]))
                 for select in list_union_branches(union)
             ]
             if any(sides) and not union.args.get("by_name"):
                 is_certain = False
-                union.set("by_name", all(sides))
+                union.set("by_name", all(sides) or self._omits_doubtful)
         for scope in (query for query in all_scopes if isinstance(query.expression, exp.Select)):
             sources = {name: source for name, (_, source) in scope.selected_sources.items()}
             for join in scope.find_all(exp.Join):
@@ -220,7 +254,7 @@ def find_possible_column_names(tree: Any) -> set[str]:
     """Return the identifiers in a query that could be column names."""
     return {
         identifier.name
-        for identifier in tree.find_all(exp.Identifier)
+        for identifier in list_nodes(tree, exp.Identifier)
         if not isinstance(identifier.parent, exp.Table)
         and not (isinstance(identifier.parent, exp.TableAlias) and identifier.arg_key == "this")
         and not identifier.name.startswith(PLACEHOLDER_PREFIX)

@@ -20,6 +20,7 @@ from comity.node.sql_tracing.columns import (
 )
 from comity.node.sql_tracing.rewrites import (
     TENTATIVE_TABLE,
+    WHOLE_ROW,
     AmbiguousLineageError,
     rewrite_after_qualifying,
     rewrite_before_qualifying,
@@ -28,9 +29,11 @@ from comity.node.sql_tracing.rewrites import (
 )
 from comity.node.sql_tracing.row_structs import expand_row_structs
 from comity.node.sql_tracing.tables import (
+    ALL_SOURCES,
     QueryTables,
     exp,
     find_possible_column_names,
+    list_nodes,
     list_union_branches,
     scopes,
 )
@@ -51,6 +54,7 @@ def trace_with_sqlglot(
     result: Sequence[str] | None,
     *,
     with_tables: bool = False,
+    omits_doubtful: bool = False,
 ) -> SqlSources:
     """Trace a query's column lineage for `trace_column_sources`, without that function's fallback for errors.
 
@@ -62,20 +66,20 @@ def trace_with_sqlglot(
     )
     if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table):
         raise AmbiguousLineageError
-    if any(map(_is_indirect_column_reference, tree.walk())):
+    if any(map(_is_indirect_column_reference, list_nodes(tree))):
         raise AmbiguousLineageError
-    has_lists = any(
+    has_lists = MACRO_PLACEHOLDER in sql and any(
         call.name == MACRO_PLACEHOLDER and isinstance(call.parent, exp.Select)
-        for call in tree.find_all(exp.Anonymous)
+        for call in list_nodes(tree, exp.Anonymous)
     )
     tree = simplify_query(tree, dialect)
-    tables = QueryTables(tree, dialect, column_lookup, with_tables=with_tables)
+    tables = QueryTables(tree, dialect, column_lookup, with_tables=with_tables, omits_doubtful=omits_doubtful)
     all_sources, referenced_names = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
     has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.collect_column_names())
     items = getattr(list_union_branches(tree)[0], "selects", None) or [exp.Star()]
     by_name = any(column.is_star for column in items) or any(
         union.args.get("by_name")
-        for union in tree.find_all(exp.SetOperation)
+        for union in list_nodes(tree, exp.SetOperation)
         if not union.find_ancestor(exp.Select)
     )
     output_names = sorted(referenced_names) if by_name else [column.alias for column in items]
@@ -90,11 +94,12 @@ def trace_with_sqlglot(
     except (AmbiguousLineageError, sqlglot.errors.SqlglotError, LookupError, ValueError):
         if result is not None:
             return SqlSources([(name, all_sources) for name in result])
-        is_certain, columns = False, [(name, all_sources) for name in output_names]
+        is_certain = False
+        columns = [] if omits_doubtful else [(name, all_sources) for name in output_names]
     is_named = not any(name.startswith(UNNAMED_PREFIX) and column_sources for name, column_sources in columns)
     return SqlSources(
         [pair for pair in columns if not pair[0].startswith(PLACEHOLDER_PREFIX)],
-        is_certain and is_named and not has_lists,
+        is_certain and is_named and not has_lists and not tables.has_omitted,
     )
 
 
@@ -116,9 +121,11 @@ def _trace_result_columns(
     """
     known = tables.collect_column_names()
     rewrite_before_qualifying(tree, dialect, known)
-    aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)
+    aliases = Counter(
+        part.alias for part in list_nodes(tree, exp.Alias) if part.alias != part.this.output_name
+    )
     aliases.update(
-        name.name for alias in tree.find_all(exp.TableAlias) for name in alias.find_all(exp.Identifier)
+        name.name for alias in list_nodes(tree, exp.TableAlias) for name in alias.find_all(exp.Identifier)
     )
     unique = {name for name, count in aliases.items() if count == 1} - known
     types = {table: dict.fromkeys(columns, "unknown") for table, columns in tables.columns.items()}
@@ -140,7 +147,9 @@ def _trace_result_columns(
     for index, item in enumerate(first.selects):
         item.set("alias", exp.to_identifier(f"{PLACEHOLDER_PREFIX}{index}"))
     scope = scopes.build_scope(tree)
-    if {id(query) for query in tree.find_all(exp.Select)} - {id(sub.expression) for sub in scope.traverse()}:
+    if {id(query) for query in list_nodes(tree, exp.Select)} - {
+        id(sub.expression) for sub in scope.traverse()
+    }:
         raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     copied, columns = _trace_copied_columns(scope, tables, {}), _Columns()
@@ -148,6 +157,8 @@ def _trace_result_columns(
         alias = f"{PLACEHOLDER_PREFIX}{index}"
         if (sources := copied.get(alias)) is None:
             sources = _collect_leaf_sources(_lineage(alias, tree, **options), tables, all_sources)
+        elif sources is ALL_SOURCES and not name.startswith(PLACEHOLDER_PREFIX):
+            sources = tables.resolve_doubt(sources)
         columns.append((name, sources))
     return columns
 
@@ -187,18 +198,30 @@ def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozense
     If a leaf is not a known table column, add `all_sources`, which is every column that the query could read.
     """
     sources: set[str] = set()
-    for node in trace.walk():
+    pending, seen = [trace], set[int]()
+    while pending:
+        node = pending.pop()
+        if id(node) in seen:
+            continue
+        seen.add(id(node))
         # A leaf's name is the SQL text of its column.
         table, _, name = node.name.replace('"', "").partition(".")
         if table == TENTATIVE_TABLE:
             sources |= {name} if tables.unknown else set()
+        elif name == WHOLE_ROW:
+            sources |= all_sources
         elif isinstance(node.source, exp.Table):
-            sources |= tables.columns.get(node.source.name, {}).get(name, all_sources)
+            known = tables.columns.get(node.source.name, {}).get(name, all_sources)
+            sources |= tables.resolve_doubt(known) if known is all_sources or known is ALL_SOURCES else known
         elif not isinstance(node.expression, (exp.Alias, exp.Identifier)) or (
             # sqlglot doesn't resolve the tables inside a LATERAL query.
             isinstance(node.source, exp.UDTF) and node.source.find(exp.From)
         ):
-            sources |= all_sources
+            sources |= tables.resolve_doubt(all_sources)
+            if tables.has_omitted:
+                # sqlglot traces a column that it can't find to every column of the subquery.
+                continue
+        pending += node.downstream
     return frozenset(sources)
 
 

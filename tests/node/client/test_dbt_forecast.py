@@ -31,7 +31,7 @@ select * from final
         ("with a as (select name as x, y from p) select x || y as z from a", {"z": "name y"}, True),
         ("select id from a union all select x from b union select name from c", {"id": "name x"}, True),
         ("select * from a union all select * from b", {}, False),
-        ("select label from a union all select * from b", {"label": "*"}, False),
+        ("select label from a union all select * from b", {}, False),
         ("with a(who, n) as (select name, 1 as n from p) select * from a", {"who": "name"}, True),
         ("select * rename (name as who) from p", {"who": "name"}, True),
         (
@@ -41,12 +41,12 @@ select * from final
         ),
         ("select phone from p, unnest(phones) as t(phone)", {"phone": "phones"}, True),
         ("select to_json(p) as doc, days from {{ ref('p') }}", {"doc": "*"}, True),
-        ("select who, days from {{ ref('p') }} q(who)", {"who": "*"}, True),
+        ("select who, days from {{ ref('p') }} q(who)", {}, False),
         ("select count(distinct name) as n, lag(a) over (order by name) as b from p", {"b": "a"}, True),
         ("select {{ hashed(['p.name', \"order\"]) }} as id from p", {"id": "name order"}, True),
         (
             "with a as (select t, name from p) select {{ cut('day', 't') }} as d, name from a",
-            {"d": "day t"},
+            {"d": "t"},
             True,
         ),
         (
@@ -62,7 +62,7 @@ select * from final
             False,
         ),
         ("{{ union_relations([ref('a')]) }}", {}, False),
-        ("select 'never", {"select": "*", "never": "*"}, False),
+        ("select 'never", {}, False),
     ],
 )
 @pytest.mark.parametrize("dialect", ["duckdb", "postgres"])
@@ -75,6 +75,40 @@ def test_forecast_predicts_source_columns(
         for name, each in compute_transitive_sources([dict(read.columns)]).items()
     }
     assert (found, read.complete) == (sources, complete)
+
+
+WITH_MACROS = {
+    "with a as (select {{ listed() }} {{ extra() }} from p) select name as who from a": "name",
+    "with a as (select {{ listed() }}, id as key, id from p), b as (select * from a) select name as who from b": "name",
+    "select id {{ extra() }}, name as who from {{ var('people') }} {{ only_live() }} and id > 1": "name",
+    "select id, {{ extra('email') }}\n who, name from p": "",
+    "select {{ hashed('email') }} who, name from p": "email",
+    "with a as ({{ merged() }}), b as (select name as x from a) select x as who from b": "name",
+    "with a as (select name as x from p), b as (select ?? ( ) ! from a) select x as who from b": "name",
+    "with a as (select name as who from p) select ?? ( ) ! from a": "name",
+    "with a as (select id, email from p), b as (select * from a) select b.gone as who from b": "",
+    "select upper(status) as who, email from {{ ref('status') }}": "",
+    "with a(who) as (select * from p) select who, email from a": "",
+    "select max(name) over ({{ partitioned() }} order by id) as who from p {{ group_by(1) }}": "name",
+    "select {% if var('x', false) %} email {% else %} name {% endif %} as who from p": "name",
+    "select {% if target.type == 'spark' %} a {% elif target.type in ['duckdb'] %} b {% endif %} as who from p": "b",
+    "{% set full %} first || last {% endset %} {% set q %} select 1 {% endset %} select {{ full }} as who from p": (
+        "first last"
+    ),
+    "select {% for c in ['a', 'b'] %} {{ c }}_name {{ '||' if not loop.last }} {% endfor %} as who from p": (
+        "a_name b_name"
+    ),
+    "select {% for c in columns %} p.{{ c }} as x_{{ c }}, {% endfor %} name as who from p": "name",
+    "select {{ joined('id', 'order by name') }} || {{ added('day', ref('email')) }} as who from p": "id",
+    "select name as who, email from p pivot (max(id) for city in ({{ cities() }}))": "",
+    "{% set a = 'xx' %}" + "{% set a = a ~ a %}" * 60 + "select name as who from p": "name",
+}
+
+
+@pytest.mark.parametrize("code", WITH_MACROS, ids=range(len(WITH_MACROS)))
+def test_forecast_reads_around_macros_and_invents_no_source(code: str) -> None:
+    predicted = compute_transitive_sources([dict(predict_column_sources(code, "duckdb").columns)])
+    assert predicted.get("who", []) == WITH_MACROS[code].split()
 
 
 def test_source_names_its_table_only_if_certain() -> None:
