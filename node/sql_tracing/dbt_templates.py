@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from functools import cache
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX
 
@@ -99,7 +99,7 @@ class TemplateReader:
     def _render_loop(self, loop: Any) -> str:
         """Render a loop's body for each item, or once if the items are unknown."""
         values = self._evaluate(loop.iter)
-        items: Any = values if isinstance(values, list) and not loop.test else [_make_gap()]
+        items = cast("list[object]", values) if isinstance(values, list) and not loop.test else [_make_gap()]
         outer = dict(self._variables)
         parts: list[str] = []
         for index, item in enumerate(items, 1):
@@ -123,6 +123,7 @@ class TemplateReader:
 
     def _compute(self, node: Any) -> Any:
         """Return the value of an expression, or a gap. A gap counts as true."""
+        value: object
         match type(node).__name__:
             case "TemplateData":
                 value = node.data
@@ -135,8 +136,9 @@ class TemplateReader:
             case "Concat":
                 value = "".join(map(self._format, node.nodes))
             case "Getattr":
-                owner: Any = self._evaluate(node.node)
-                value = owner.get(node.attr, _make_gap()) if type(owner) is dict else _make_gap()
+                owner = self._evaluate(node.node)
+                fields = cast("dict[str, object]", owner) if isinstance(owner, dict) else {}
+                value = fields.get(node.attr, _make_gap())
             case "Filter" if node.name in _NEUTRAL_FILTERS:
                 value = self._evaluate(node.node)
             case "CondExpr":

@@ -299,7 +299,7 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
             _mark_shadowed_columns(select, dialect)
     for part in list_nodes(tree, exp.Column, exp.TableColumn):
         if not part.text("table"):
-            unknown = make_unknown_column(WHOLE_ROW) if _is_row_as_json(part) else make_unknown_column()
+            unknown = make_unknown_column(WHOLE_ROW) if _is_clearly_a_row(part) else make_unknown_column()
             part.replace(exp.column(part.name, TENTATIVE_TABLE) if _is_macro(part.parent) else unknown)
         elif part.text("db"):
             part.replace(exp.column(part.name, part.table))
@@ -314,10 +314,10 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
                 _add_sources(item, [make_unknown_column()])
 
 
-def _is_row_as_json(part: Any) -> bool:
-    """Check for `to_json(p)`. Elsewhere, `p` is more likely a column that has the same name as its table."""
+def _is_clearly_a_row(part: Any) -> bool:
+    """Check for `to_json(people)`, or a one-letter table alias. Other names may be columns named after their table."""
     is_converted = isinstance(part.parent, exp.JSONFormat) or "to_json" in part.parent.name.lower()
-    return isinstance(part, exp.TableColumn) and is_converted
+    return isinstance(part, exp.TableColumn) and (is_converted or len(part.name) == 1)
 
 
 def _ensure_alias(item: Any) -> Any:

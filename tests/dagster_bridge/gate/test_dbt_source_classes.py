@@ -34,9 +34,9 @@ sources:
 FILES = {
     "models/sources.yml": SOURCES,
     "models/staged.sql": """select "Next Kin" as who, icd as code, plan from {{ source('main', 'people') }}""",
-    "models/looped.sql": "select {% for c in ['icd'] %} {{ c }} as {{ c }}_z {% endfor %}"
+    "models/looped.sql": "select {% for c in 'icd'.split() %} {{ c }} as {{ c }}_z {% endfor %}"
     " from {{ source('main', 'people') }}",
-    "models/undeclared.sql": "select {% for c in ['last_name'] %} {{ c }} as z_{{ loop.index }} {% endfor %}"
+    "models/undeclared.sql": "select {% for c in 'last_name'.split() %} {{ c }} as z_{{ loop.index }} {% endfor %}"
     " from main.staff",
     **{f"models/{name}.sql": "select * from {{ ref('staged') }}" for name in ("a_export", "one", "two")},
 }
