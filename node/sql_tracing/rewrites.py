@@ -317,7 +317,7 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
 def _is_clearly_a_row(part: Any) -> bool:
     """Check for `to_json(people)`, or a one-letter table alias. Other names may be columns named after their table."""
     is_converted = isinstance(part.parent, exp.JSONFormat) or "to_json" in part.parent.name.lower()
-    return isinstance(part, exp.TableColumn) and (is_converted or len(part.name) == 1)
+    return is_converted or (isinstance(part, exp.TableColumn) and len(part.name) == 1)
 
 
 def _ensure_alias(item: Any) -> Any:
