@@ -232,6 +232,7 @@ TABLES: Final = {
     "lineage_failures": TableRetentionRule(),
     "datasets": TableRetentionRule(),
     "returned": TableRetentionRule(),
+    "model_lineage": TableRetentionRule(),
     "inspections": TableRetentionRule(),
     "stopped_steps": TableRetentionRule(),
     "version_facts": TableRetentionRule(),

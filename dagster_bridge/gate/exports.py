@@ -149,20 +149,16 @@ class AuditModeStep:
         )
 
     def plan_dbt_reports(self, context: StepExecutionContext) -> DbtModels | None:
-        """Return a plan under which dbt reports the columns of the step's exports, or `None` if it builds none."""
+        """Return a plan under which dbt reports its models' lineage and exports, or `None` if it builds no model."""
         from comity.steps.dbt.step_models import DbtModels
 
-        keys = context.assets_def.keys if context.assets_def is not None else ()
-        exports = {
-            key: output
-            for key in keys
-            if (output := build_audit_mode_export(self.response, get_step_asset_id(context, key)))
-        }
-        ids = {
-            get_step_asset_id(context, key): get_asset_metadata(context, key).get(DBT_ID) for key in exports
-        }
-        if not exports or None in ids.values():
+        ids: dict[str, str] = {}
+        for key in context.assets_def.keys if context.assets_def is not None else ():
+            if model := get_asset_metadata(context, key).get(DBT_ID):
+                ids[get_step_asset_id(context, key)] = str(model)
+        if not ids:
             return None
-        self._dbt = DbtModels({name: str(model) for name, model in ids.items()})
-        self._dbt.set_audit_plan(exports.values())
+        self._dbt = DbtModels(ids)
+        self._dbt.set_audit_plan(filter(None, (build_audit_mode_export(self.response, name) for name in ids)))
+        self._dbt.fetch_lineage(self.client, self.request)
         return self._dbt

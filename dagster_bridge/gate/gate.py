@@ -296,9 +296,13 @@ class Gate:
         step = self.get_governed_step(context)
         if step is None or not step.has_permit or step.dbt is None:
             return command if is_in_test_mode(context) else self._guard_dbt_command(context, command)
-        return step.dbt.build_governed_command(
-            command, next((output.values for output in step.response.outputs), None)
-        )
+        step.dbt.serve_follow_ups(step, lambda text, level: context.log.log(level, "Comity: %s", text))
+        with step.dbt.lock:
+            # A follow-up decision's outputs come last, and have the latest keys and lists.
+            values = next(
+                (output.values for output in reversed(step.response.outputs) if output.values), None
+            )
+            return step.dbt.build_governed_command(command, values)
 
     def is_production_run(self, context: StepExecutionContext) -> bool:
         is_trial = isinstance(self.options.home, LocalNode) or self.get_engine_tables(context).is_trial
@@ -340,11 +344,15 @@ class Gate:
     @raise_as_dagster_failures()
     def on_outputs_stored(self, context: StepExecutionContext) -> None:
         """Record the models that dbt has built, but for which the step's function yielded no output."""
-        step = self._get_cached_decision(context).step
-        if step is not None and step.dbt is not None:
+        cached = self._get_cached_decision(context)
+        if cached.dbt is not None and cached.audit_step is not None and self.is_production_run(context):
+            cached.dbt.repeat_audit_mode_request(cached.audit_step.client, cached.audit_step.request)
+        if (step := cached.step) is not None and step.dbt is not None:
             from comity.dagster_bridge.gate.unreported_models import record_unreported_models
 
-            record_unreported_models(step, step.dbt, context)
+            with step.dbt.lock:
+                step.dbt.save_lineage(step.client)
+                record_unreported_models(step, step.dbt, context)
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Report a step's failure or local refusal to the node for `comity why`, and update the run's outcome tag."""

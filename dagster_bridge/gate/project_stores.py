@@ -368,7 +368,8 @@ class ProjectStores:
                 versions = engine_outputs.TableOutput(step, step_context, key, output).write()
                 add_partition_metadata(step_context, key, _report_versions(step, context, versions))
         else:
-            self._record_stored_output(step, context, key, output)
+            with step.dbt.lock if step.dbt is not None else nullcontext():
+                self._record_stored_output(step, context, key, output)
 
     def order_metadata(self, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
         return move_summary_first(metadata)

@@ -17,6 +17,7 @@ from comity.dagster_bridge.introspection.column_facts import (
     DBT_MANIFEST,
     build_column_annotations,
     get_schema_columns,
+    hash_dbt_model_code,
     may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
@@ -220,6 +221,7 @@ def iter_output_specs(
             else None
         )
         columns, notes = get_declared_column_names(metadata), build_column_annotations(metadata)
+        model_code = hash_dbt_model_code(metadata)
         external_effect = _has_external_effect(name, metadata)
         # Validate the metadata now, so that an invalid value stops the step before it sends an intent.
         get_subject_column(metadata)
@@ -235,6 +237,7 @@ def iter_output_specs(
                 column_notes=notes,
                 keeps_rows=may_retain_older_rows(metadata),
                 is_unseen=name in unchecked_assets,
+                model_code=model_code,
             )
 
 

@@ -46,6 +46,16 @@ def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
     return read_dbt_columns(manifest, str(metadata[DBT_ID])).is_traced
 
 
+def hash_dbt_model_code(metadata: Mapping[str, Any]) -> str:
+    """Return an asset's `OutputSpec.model_code`. It is empty if the definition declares the asset's lineage."""
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if manifest is None or DBT_ID not in metadata or COLUMN_LINEAGE in metadata:
+        return ""
+    from comity.node.sql_tracing.dbt_manifest import hash_model_code
+
+    return hash_model_code(manifest, str(metadata[DBT_ID]))
+
+
 def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
     """Return the declared data classes and source columns for each column of an asset, based on its metadata.
 
@@ -61,16 +71,18 @@ def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotati
     if isinstance(lineage, dg.TableColumnLineage):
         for name, dependencies in lineage.deps_by_column.items():
             sources[name].update(source.column_name for source in dependencies)
+    inputs: Mapping[str, dict[str, list[str]]] = {}
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
         from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
 
         traced = read_dbt_columns(manifest, str(metadata[DBT_ID]))
+        inputs = {} if sources else traced.inputs
         for name, data_class in traced.classes.items():
             classes[name].add(data_class)
         for name, names in traced.sources.items():
             sources[name].update(names)
     return [
-        ColumnAnnotationSpec(name, sorted(classes[name]), sorted(sources[name]))
+        ColumnAnnotationSpec(name, sorted(classes[name]), sorted(sources[name]), inputs.get(name, {}))
         for name in sorted({*classes, *sources})
     ]

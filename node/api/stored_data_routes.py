@@ -21,6 +21,7 @@ from comity.node.client.adoption_schemas import (
     LatestRecordsRequest,
     LatestRecordsResponse,
 )
+from comity.node.client.model_lineage import ModelLineage, ModelLineageRequest
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.step_schemas import ReadRequest, RefusalRequest
@@ -28,12 +29,14 @@ from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, P
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.inspected_relations import collect_known_relations
+from comity.node.derived_state.model_lineage import find_model_lineage, save_model_lineage
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.execution.input_evidence import list_input_assets
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 PARTITIONS_PER_CALL: Final = 50
@@ -118,6 +121,28 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         production = RelationIndex(at.core, PRODUCTION)
         response.production_relations.extend(await at.service.call(production.list_relations, targets))
     return build_json_response(replace(response, inputs=list(filter(None, inputs))))
+
+
+@routes.post("/model-lineage", list[ModelLineage])
+async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest) -> Response:
+    """Save and look up the column lineage of dbt models' compiled SQL. A worker of a preview can only look it up."""
+    await at.authorize_request(RefusalRequest("", "", [], ""))
+    _require_request_size(body.assets)
+    _require_request_size(body.traced)
+    realm = await at.service.call(get_default_environment, at.core)
+
+    def save(lineage: ModelLineage) -> None:
+        is_valid = lineage.asset.isprintable() and len(lineage.asset) <= NAME_BYTES_MAX
+        if is_valid and at.is_in_scope(ReadRequest("", lineage.asset, "", 0, realm=realm)):
+            save_model_lineage(at.core, lineage)
+
+    def find(asset: str) -> ModelLineage | None:
+        is_in_scope = asset.isprintable() and at.is_in_scope(ReadRequest("", asset, "", 0))
+        return find_model_lineage(at.core, asset) if is_in_scope else None
+
+    await run_generator_incrementally(at.service, _map_incrementally(save, body.traced))
+    found = await run_generator_incrementally(at.service, _map_incrementally(find, body.assets))
+    return build_json_response(list(filter(None, found)))
 
 
 @routes.post("/adoption-plans", list[AdoptionPlan])

@@ -9,8 +9,9 @@ standard base64.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
@@ -58,6 +59,37 @@ class ColumnAnnotationSpec:
     name: str
     classes: list[str] = field(default_factory=list[str])
     sources: list[str] = field(default_factory=list[str])
+    inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The input assets from which a source is read. A source that isn't listed may be read from any input."""
+
+    @classmethod
+    def from_sources(cls, name: str, pairs: Iterable[tuple[str, str]]) -> ColumnAnnotationSpec:
+        """Build an annotation from each source's input asset, which is empty if it is unknown, and its column."""
+        assets = defaultdict[str, set[str]](set)
+        for asset, column in pairs:
+            if column.lower() != name.lower():
+                assets[column].add(asset)
+        inputs = {column: sorted(assets[column]) for column in sorted(assets) if "" not in assets[column]}
+        return cls(name, sources=sorted(assets), inputs=inputs)
+
+
+def replace_column_sources(
+    notes: Iterable[ColumnAnnotationSpec],
+    traced: Iterable[ColumnAnnotationSpec],
+    *,
+    keeps_sources: bool = False,
+) -> list[ColumnAnnotationSpec]:
+    """Combine the classes in `notes` with the sources in `traced`. With `keeps_sources`, both sets of sources count."""
+    by_name = {note.name: note for note in traced}
+    for note in notes:
+        other = by_name.get(note.name, ColumnAnnotationSpec(note.name))
+        if keeps_sources and note.sources:
+            by_name[note.name] = ColumnAnnotationSpec(
+                note.name, note.classes, sorted({*note.sources, *other.sources})
+            )
+        elif note.classes:
+            by_name[note.name] = replace(other, classes=note.classes)
+    return [by_name[name] for name in sorted(by_name)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +141,8 @@ class ClassifiedColumnKeys:
     column_class: str
     read: str
     made: str
+    absent: dict[str, str] = field(default_factory=dict[str, str])
+    """For some inputs, by asset ID, the keys in `read` that have no class in that input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +178,10 @@ class OutputSpec:
     """Why the asset looks like an export, apart from its name. A closed policy then requires an entry for it."""
     has_reader: bool | None = None
     """Whether another asset in the step's code location reads the output. None if the step has no asset graph."""
+    model_code: str = ""
+    """The digest of a dbt model's code, if the sources in `column_notes` are only a forecast. The node replaces them
+    with those that it remembers from a build of the same code.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ from comity.node.derived_state.declined_approvals import build_decline_causes, l
 from comity.node.derived_state.evidence import needs_fresh_evidence
 from comity.node.derived_state.exports import add_node_details_to_exports, build_export_terms
 from comity.node.derived_state.intent_status import get_strictest_vote_outcome
+from comity.node.derived_state.unclassified_inputs import add_unclassified_inputs
 from comity.node.derived_state.unconfirmed_restore import (
     convert_error_to_cause,
     list_unconfirmed_approver_causes,
@@ -234,6 +235,7 @@ def _build_permit_outputs(
     Each description includes the column classes that the output inherits or drops.
     """
     outputs = build_outputs_from_claims(intent.body, permit.claims, core.record_set.get_governance())
+    outputs = add_unclassified_inputs(core, intent.body, permit.claims, outputs)
     outputs = add_node_details_to_exports(core, outputs)
     outputs = add_upstream_allowances(core, intent.body, outputs)
     return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))

@@ -20,6 +20,7 @@ from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import (
     DatasetRow,
     FileCheckRow,
+    ModelLineageRow,
     NodeRow,
     RelationRow,
     ReturnedColumnsRow,
@@ -102,6 +103,12 @@ def _merge_returned_columns(
     return max(moved, existing, key=lambda row: (decode_returned_columns(row).has_result, row.at))
 
 
+def _merge_lineage(
+    _core: CoalitionCore, existing: ModelLineageRow, moved: ModelLineageRow
+) -> ModelLineageRow:
+    return max(moved, existing, key=lambda row: row.at)
+
+
 def _merge_stops(_core: CoalitionCore, existing: StoppedStepRow, moved: StoppedStepRow) -> StoppedStepRow:
     try:
         entries = [msgspec.json.decode(row.entry, type=StoppedStep) for row in (existing, moved)]
@@ -126,6 +133,7 @@ MERGE_RULES: Final[dict[type[NodeRow], tuple[int, Callable[[CoalitionCore, Any, 
     VersionFactsRow: (3, _merge_facts),
     DatasetRow: (3, _merge_locations),
     ReturnedColumnsRow: (2, _merge_returned_columns),
+    ModelLineageRow: (1, _merge_lineage),
     StoppedStepRow: (2, _merge_stops),
 }
 """For each kind of row, the number of fields in its key, and the function that merges two rows with the same key."""

@@ -7,6 +7,7 @@ doesn't require dbt or Dagster to be installed.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,7 +15,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER
+from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, SqlSources, split_source
 from comity.node.sql_tracing.dbt_forecast import (
     compute_transitive_sources,
     predict_column_sources,
@@ -22,6 +23,7 @@ from comity.node.sql_tracing.dbt_forecast import (
 )
 from comity.node.sql_tracing.dbt_support import ModelSettings, has_this_reference
 from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
 TABLE_RESOURCE_TYPES: Final = ("model", "seed", "snapshot", "source")
@@ -186,6 +188,7 @@ class DbtColumns:
         complete: whether the sources of all columns could be determined.
         is_checked: whether Comity traces the lineage again before dbt builds the table. Only SQL can be traced.
         has_macros: whether the SQL calls macros that haven't been rendered yet, which may read any column.
+        inputs: for some columns and their sources, the default asset names of the models that the source is read from.
     """
 
     classes: Mapping[str, str]
@@ -193,6 +196,7 @@ class DbtColumns:
     complete: bool
     is_checked: bool = True
     has_macros: bool = False
+    inputs: Mapping[str, dict[str, list[str]]] = field(default_factory=dict[str, dict[str, list[str]]])
 
     @property
     def is_traced(self) -> bool:
@@ -200,7 +204,7 @@ class DbtColumns:
         return self.is_checked and self.complete and not self.has_macros
 
 
-def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
+def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str, *, with_sources: bool = True) -> DbtColumns:
     """Read the classes and lineage of one table's columns from a dbt manifest.
 
     The ephemeral models that the table reads are treated as part of its query.
@@ -236,30 +240,95 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
         )
         raise ConfigError(f"{problem}: {exc}") from exc
     dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
-    if unique_id not in nodes or nodes[unique_id].language != "sql":
+    if unique_id not in nodes or nodes[unique_id].language != "sql" or not with_sources:
         return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
     # The model comes first, followed by the ephemeral models that it reads.
     queries = [
-        predict_column_sources(node.compiled_code or node.raw_code, dialect)
+        predict_column_sources(node.compiled_code or node.raw_code, dialect, with_tables=True)
         for node in nodes.values()
         if node.raw_code
     ]
-    steps = [_trace_snapshot_columns(nodes[unique_id]), *(dict(query.columns) for query in queries)]
+    steps = [
+        _trace_snapshot_columns(nodes[unique_id].config)
+        if nodes[unique_id].resource_type == "snapshot"
+        else {}
+    ]
+    steps += map(_remove_tables, queries)
+    is_single_query = len(queries) == 1 and not steps[0]
+    inputs = _find_source_inputs(manifest, nodes[unique_id], queries[0]) if is_single_query else {}
     has_macros = any(
         MACRO_PLACEHOLDER in replace_jinja(node.compiled_code or node.raw_code) for node in nodes.values()
     )
     is_complete = all(query.complete for query in queries)
-    return DbtColumns(classes, compute_transitive_sources(steps), is_complete, has_macros=has_macros)
+    return DbtColumns(
+        classes, compute_transitive_sources(steps), is_complete, has_macros=has_macros, inputs=inputs
+    )
 
 
-def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:
-    """Return the sources of the metadata columns that dbt adds to a snapshot, or nothing for other dbt nodes.
+def _remove_tables(query: SqlSources) -> dict[str, frozenset[str]]:
+    columns: dict[str, frozenset[str]] = {}
+    for name, sources in query.columns:
+        columns[name] = frozenset(split_source(source)[1] for source in sources)
+    return columns
+
+
+def _find_source_inputs(
+    manifest: Mapping[str, Any], node: _ManifestNode, query: SqlSources
+) -> dict[str, dict[str, list[str]]]:
+    parents = filter(None, map(manifest["nodes"].get, node.depends_on.nodes))
+    assets = {parent["name"].lower(): compute_default_asset_name(parent) for parent in parents}
+    inputs: dict[str, dict[str, list[str]]] = {}
+    for name, sources in query.columns:
+        by_source = defaultdict[str, set[str]](set)
+        for table, column in map(split_source, sources):
+            by_source[column].add(assets.get(table.rpartition(".")[2], ""))
+        inputs[name] = {column: sorted(names) for column, names in by_source.items() if "" not in names}
+    return inputs
+
+
+def _walk_ephemeral_models(manifest: Mapping[str, Any], unique_id: str) -> tuple[list[str], list[str]]:
+    """Return the IDs of a model and of the ephemeral models that it includes, and the IDs of the tables they read."""
+    included = [unique_id]
+    tables = set[str]()
+    for key in included:
+        for parent in manifest["nodes"][key].get("depends_on", {}).get("nodes", ()):
+            if manifest["nodes"].get(parent, {}).get("config", {}).get("materialized") == "ephemeral":
+                included += [parent] if parent not in included else []
+            elif not parent.startswith("function."):
+                tables.add(parent)
+    return included, sorted(tables)
+
+
+def list_direct_inputs(manifest: Mapping[str, Any], unique_id: str) -> list[str]:
+    """Return the IDs of the models and sources that a model's compiled SQL reads."""
+    return _walk_ephemeral_models(manifest, unique_id)[1]
+
+
+def hash_model_code(manifest: Mapping[str, Any], unique_id: str) -> str:
+    """Return the digest of a model's SQL with its ephemeral models, or an empty string if it has no SQL."""
+    if manifest["nodes"].get(unique_id, {}).get("language") != "sql":
+        return ""
+    included, _ = _walk_ephemeral_models(manifest, unique_id)
+    code = [manifest["nodes"][key].get("raw_code", "") for key in sorted(included)]
+    return sha256(msgspec.json.encode(code)).hex()
+
+
+def add_snapshot_sources(config: object, sources: Mapping[str, frozenset[str]]) -> dict[str, frozenset[str]]:
+    """Add the columns that dbt adds to a snapshot to the sources of its query's columns."""
+    by_name = {name.lower(): each for name, each in sources.items()}
+    added = _trace_snapshot_columns(msgspec.convert(config, _Config))
+    return {
+        **sources,
+        **{name: keys.union(*(by_name.get(key, ()) for key in keys)) for name, keys in added.items()},
+    }
+
+
+def _trace_snapshot_columns(config: _Config) -> dict[str, frozenset[str]]:
+    """Return the sources of the metadata columns that dbt adds to a snapshot.
 
     `dbt_scd_id` is a hash of the unique key and the update time, so it derives from both.
     """
-    if node.resource_type != "snapshot":
-        return {}
-    config, renamed = node.config, node.config.snapshot_meta_column_names or {}
+    renamed = config.snapshot_meta_column_names or {}
     key, time = (
         frozenset(re.findall(r"\w+", str(setting or "").lower()))
         for setting in (config.unique_key, config.updated_at)

@@ -260,6 +260,16 @@ class ReturnedColumnsRow(NodeRow, frozen=True):
     note: bytes
 
 
+class ModelLineageRow(NodeRow, frozen=True):
+    """The latest `ModelLineage` of a dbt model, as JSON. See `node/derived_state/model_lineage.py`."""
+
+    table = "model_lineage"
+    protects_data = False
+    asset: str
+    at: int
+    lineage: bytes
+
+
 class StoppedStepRow(NodeRow, frozen=True):
     """One day's stops of one kind, as JSON. See `node/derived_state/stopped_steps.py`.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 12
+SCHEMA_VERSION: Final = 13
 """The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -222,6 +222,8 @@ CREATE TABLE file_checks (
 )""",
     12: """
 CREATE TABLE stopped_steps (slot BIGINT, kind BLOB, entry BLOB, PRIMARY KEY (slot, kind))""",
+    13: """
+CREATE TABLE model_lineage (asset VARCHAR PRIMARY KEY, at BIGINT, lineage BLOB)""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import signal
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+from comity.node.client.stored_data_schemas import Relation
 from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
+from comity.steps.dbt.follow_up_channel import request_from_step
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.guard import explain_guarded_selection
 from comity.steps.dbt.hook_effects import watch_hooks
@@ -24,6 +28,8 @@ from comity.steps.dbt.internals import (
     run_with_dbt_project,
 )
 from comity.steps.dbt.interrupts import interrupt_once
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, read_plan
 
 
@@ -38,8 +44,18 @@ def _import_dbt() -> None:
 def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
     if plan.guard is not None and plan.guard.is_required:
         require_supported_dbt()
-    check = partial(explain_guarded_selection, plan.guard) if plan.guard is not None else None
-    run_dbt_in_audit_mode(arguments, partial(record_audit_mode_columns, plan), check)
+    tracer = ModelTracer(plan)
+
+    def check_selection(manifest: Any, selected: Mapping[str, Relation]) -> str:
+        nonlocal tracer
+        tracer = ModelTracer(plan, manifest)
+        return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
+
+    def report_model(model: DbtModel) -> None:
+        tracer.trace_in_audit_mode(model)
+        record_audit_mode_columns(plan, model)
+
+    run_dbt_in_audit_mode(arguments, report_model, check_selection)
 
 
 def main(arguments: list[str]) -> None:
@@ -57,7 +73,8 @@ def main(arguments: list[str]) -> None:
         else:
             require_supported_dbt()
             watch_hooks(plan)
-            run_dbt(arguments[1:], PermitEnforcer(plan))
+            follow_up = partial(request_from_step, plan.channel) if plan.channel else None
+            run_dbt(arguments[1:], PermitEnforcer(plan, follow_up))
     except ConfigError as exc:
         # Emit a dbt log event, because `dagster-dbt` reads dbt's log and shows its errors in the step's failure.
         event = {"info": {"level": "error", "name": "Comity", "msg": str(exc)}, "data": {}}

@@ -6,12 +6,12 @@ This module also reports in a results file what was built for each model.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -27,14 +27,16 @@ from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
+from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
-from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.lost_classes import (
     LOST_ROWS_CAUSE,
+    UndeclaredSourcesError,
     require_classified_older_rows,
     withhold_derived_columns,
 )
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
@@ -57,6 +59,12 @@ from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
+FOLLOW_UPS_MAX: Final = 2
+"""The number of follow-up decisions for one model. Its pre-hooks can change what its query reads."""
+_PRE_HOOKS_NOTE: Final = (
+    "The model's pre-hooks have already run, so any rows that they deleted may now be missing."
+)
+
 
 @dataclass(slots=True)
 class _ModelState:
@@ -65,6 +73,8 @@ class _ModelState:
     Attributes:
         backup: The table to which Comity moved existing rows that exceeded the permit.
         definition: As in `RelationBuild`.
+        revision: As in `ModelResult`.
+        has_started: Whether a batch has passed its checks, after which the model's permit can't change.
     """
 
     withheld: ModelWithholding = field(default_factory=ModelWithholding)
@@ -75,15 +85,23 @@ class _ModelState:
     warnings: list[str] = field(default_factory=list[str])
     failure_tables: list[str] = field(default_factory=list[str])
     has_checked_existing_rows: bool = False
+    revision: int = 0
+    has_started: bool = False
+    follow_ups: int = 0
 
 
 class PermitEnforcer:
     """Enforces the permit of each model during a dbt run, and tracks what has been withheld so far.
 
     This class implements `ModelEnforcer`. dbt calls it from several threads.
+
+    Args:
+        follow_up: Requests a follow-up decision. Without it, a model that needs one is refused.
     """
 
-    def __init__(self, plan: DbtPlan) -> None:
+    def __init__(
+        self, plan: DbtPlan, follow_up: Callable[[SourcesByModel], FollowUpResult] | None = None
+    ) -> None:
         self.excluded_nodes = frozenset(plan.left_out)
         self._plan = plan
         self._results = ModelResultsFile(Path(plan.results))
@@ -91,7 +109,13 @@ class PermitEnforcer:
         self._states = {model: _ModelState() for model in plan.models}
         self._keeps_older_rows: dict[str, bool] = {}
         """For each model, whether its table has kept rows from earlier runs."""
-        self._self_test, self._known_columns = SelfTest(), KnownColumns()
+        self._self_test = SelfTest()
+        self._tracer = ModelTracer(plan)
+        self._follow_up = follow_up
+        self._follow_up_lock = threading.Lock()
+        """Held during a follow-up decision, so that no further model starts."""
+        self._undeclared: SourcesByModel = {}
+        """The models that are waiting for that lock. One decision covers all of them."""
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
@@ -112,6 +136,7 @@ class PermitEnforcer:
     def load_manifest(self, manifest: Any) -> None:
         """Save the parsed project before the first build."""
         self._manifest = manifest
+        self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
         for test in (
             node for node in manifest.nodes.values() if getattr(node, "should_store_failures", False)
@@ -139,10 +164,35 @@ class PermitEnforcer:
         Raises:
             DbtRuntimeError: if the model can't be built under its permit, or if no permit was requested for it.
         """
-        if problem := self._plan.stopped.get(model.id):
+        while columns := self._prepare_build(model):
+            self._request_follow_up(model.id, columns)
+
+    def _request_follow_up(self, model: str, columns: list[ColumnAnnotationSpec]) -> None:
+        with self._lock:
+            self._undeclared[model] = columns
+            self._states[model].follow_ups += 1
+        with self._follow_up_lock:
+            with self._lock:
+                traced = dict(self._undeclared) if model in self._undeclared else {}
+            if traced and self._follow_up is not None:
+                result = self._follow_up(traced)
+                self._plan.models.update(result.models)
+                self._plan.stopped.update(result.stopped)
+                revision = max(result.revision, self._plan.revision)
+                self._plan = replace(self._plan, values=result.values or self._plan.values, revision=revision)
+            for served in traced:
+                del self._undeclared[served]
+
+    def _prepare_build(self, model: DbtModel) -> list[ColumnAnnotationSpec]:
+        """Restrict a model's query, or return the sources that a follow-up decision has to declare first."""
+        with self._follow_up_lock:
+            problem = self._plan.stopped.get(model.id)
+            permitted = self._plan.models.get(model.id)
+            revision = self._plan.revision
+        if problem:
             self._report_problem(model.id, problem)
-            raise model.build_dbt_error(f"Comity: {problem.message}")
-        permitted = self._plan.models.get(model.id)
+            notes = [_PRE_HOOKS_NOTE] if model.has_run_pre_hooks else []
+            raise model.build_dbt_error(" ".join([f"Comity: {problem.message}", *notes]))
         if permitted is None:
             raise model.build_dbt_error(
                 f"{model.id} is not an output of this step, so it has no permit. If the project has changed, run"
@@ -171,19 +221,26 @@ class PermitEnforcer:
             self._restrict_query(model, permitted)
             stored_query.compare_unrecorded_query()
         except UnwritableError as exc:
+            may_ask = (
+                self._follow_up is not None and not state.has_started and state.follow_ups < FOLLOW_UPS_MAX
+            )
+            if isinstance(exc, UndeclaredSourcesError) and may_ask:
+                return exc.columns
             notes = [f"Rows that exceeded the permit were moved to {state.backup}."] if state.backup else []
             if state.failure_tables:
                 notes.append(
                     f"Failing rows from earlier tests may remain in {format_truncated_list(state.failure_tables)}."
                 )
             if model.has_run_pre_hooks:
-                notes.append(
-                    "The model's pre-hooks have already run, so any rows that they deleted may now be missing."
-                )
+                notes.append(_PRE_HOOKS_NOTE)
             raise self._record_refusal(model, exc.cause, *notes) from exc
+        if not state.has_started:
+            state.revision = revision
+        state.has_started = True
         state.definition = stored_query.digest
         state.warnings += stored_query.warnings
         self._keeps_older_rows[model.id] |= bool(stored_query.warnings)
+        return []
 
     def _check_relations(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Refuse a model that would lose protections, or read a table that its input's record doesn't describe."""
@@ -247,9 +304,7 @@ class PermitEnforcer:
             require_allowlist(permitted, state.returned.columns)
 
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
-        permitted = withhold_derived_columns(
-            model, permitted, self._known_columns, is_under_dagster=self._plan.is_under_dagster
-        )
+        permitted = withhold_derived_columns(model, permitted, self._tracer)
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
         return permitted
 
@@ -315,7 +370,7 @@ class PermitEnforcer:
         if violation:
             outcome = quarantine_relation(model, with_values, state.withheld.query_columns)
             raise self._record_refusal(model, violation, outcome)
-        self._known_columns.update(model.name, relation.names)
+        self._tracer.known.update(model.name, relation.names)
         skipped_scans = scans.warnings or build_skipped_scan_warnings(
             model.engine, list(relation.names), permitted
         )
@@ -332,6 +387,7 @@ class PermitEnforcer:
                 ],
                 returned=state.returned,
                 failure_tables=state.failure_tables,
+                revision=state.revision,
                 earlier_inputs=self._inputs.list_earlier_versions(),
                 exposure=""
                 if permitted.export

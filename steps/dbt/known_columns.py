@@ -21,22 +21,22 @@ class KnownColumns:
         self._locks: dict[str, threading.Lock] = {}
 
     def update(self, table: str, names: Collection[str]) -> None:
-        self._columns[_remove_quotes(table)] = list(names)
+        self._columns[remove_quotes(table)] = list(names)
 
     def find(self, table: str) -> list[str] | None:
-        return self._columns.get(_remove_quotes(table))
+        return self._columns.get(remove_quotes(table))
 
     def trace_query(self, engine: Engine, sql: str) -> SqlSources:
         """Trace a query's column lineage, and describe the unknown tables that it reads in a single statement."""
         missing: dict[str, str] = {}
 
         def look_up(_: tuple[str, ...], table: str) -> list[str] | None:
-            key = _remove_quotes(table)
+            key = remove_quotes(table)
             if (names := self._columns.get(key)) is None:
                 missing[key] = table
             return names
 
-        sources = trace_column_sources(sql, engine.parser, look_up)
+        sources = trace_column_sources(sql, engine.parser, look_up, with_tables=True)
         if not missing:
             return sources
         with ExitStack() as locks:
@@ -45,7 +45,9 @@ class KnownColumns:
                 locks.enter_context(self._locks.setdefault(key, threading.Lock()))
             self._describe(engine, [table for key, table in missing.items() if key not in self._columns])
         # If a table is still unknown, the `KeyError` makes the lineage incomplete.
-        return trace_column_sources(sql, engine.parser, lambda _, table: self._columns[_remove_quotes(table)])
+        return trace_column_sources(
+            sql, engine.parser, lambda _, table: self._columns[remove_quotes(table)], with_tables=True
+        )
 
     def _describe(self, engine: Engine, tables: Sequence[str]) -> None:
         """Store the columns of the tables, up to the first table that the warehouse can't describe."""
@@ -61,5 +63,5 @@ class KnownColumns:
                 self.update(table, engine.get_column_types(table))
 
 
-def _remove_quotes(table: str) -> str:
+def remove_quotes(table: str) -> str:
     return re.sub('["`]', "", table)

@@ -7,28 +7,30 @@ compiled SQL. It also checks the rows that remain in the model's table from earl
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
+from comity.node.client.model_lineage import ModelLineage
+from comity.node.client.step_schemas import ClassifiedColumnKeys
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import trace_column_sources
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (
+    LostClassError,
     compute_column_key_hex,
+    compute_matching_hex_keys,
     propagate_withheld_classes,
     split_column_keys,
-    trace_query_sources,
 )
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
-    from comity.steps.dbt.known_columns import KnownColumns
     from comity.steps.dbt.model import DbtModel
+    from comity.steps.dbt.model_tracer import ModelTracer
 
 LOST_ROWS_CAUSE: Final = CodedReason(
     "columns_undeclared",
@@ -42,8 +44,16 @@ LOST_ROWS_CAUSE: Final = CodedReason(
 )
 
 
+class UndeclaredSourcesError(UnwritableError):
+    """A model needs a permit whose intent declares the sources in `columns`."""
+
+    def __init__(self, cause: CodedReason, columns: list[ColumnAnnotationSpec]) -> None:
+        super().__init__(cause)
+        self.columns = columns
+
+
 def withhold_derived_columns(
-    model: DbtModel, permitted: PermittedOutput, known: KnownColumns, *, is_under_dagster: bool
+    model: DbtModel, permitted: PermittedOutput, tracer: ModelTracer
 ) -> PermittedOutput:
     """Return a dbt model's permit, extended to withhold columns that are derived from withheld data.
 
@@ -51,69 +61,96 @@ def withhold_derived_columns(
     inherits. If the permit withholds one of those classes, the column is withheld too.
 
     Raises:
-        `UnwritableError`: if a column inherits a class that the permit doesn't withhold, and the column's record would
-            omit that class.
+        `UndeclaredSourcesError`: if a column inherits a class that the permit doesn't withhold, and the column's record
+            would omit that class.
+        `UnwritableError`: if the sources can't be determined, or an allowlist has a column that is derived from PII.
     """
     if permitted.classed and not permitted.columns and model.may_hide_renamed_columns:
         # A source has no record, so its columns get their classes from the names that the policy lists for this model.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
-    format_remedy = partial(_format_class_remedy, is_under_dagster=is_under_dagster)
+    classified = split_column_keys("".join(keys.read for keys in permitted.classed))
+
+    def is_classified(name: str) -> bool:
+        return not classified.isdisjoint(compute_matching_hex_keys(name))
+
+    def check(lineage: ModelLineage) -> PermittedOutput:
+        lineage = tracer.expand_wildcards(model, lineage, is_classified)
+        tracer.remember(model, lineage)
+        columns = [
+            (note, _find_classified_sources(note, permitted, is_classified)) for note in lineage.columns
+        ]
+        sources = SqlSources([(note.name, found) for note, found in columns])
+        try:
+            return propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
+        except LostClassError as exc:
+            raise UndeclaredSourcesError(exc.cause, [_forget_inputs(*column) for column in columns]) from exc
+
     if model.materialized == "metric_view":
-        # The definition is YAML, so any column may be derived from any input column.
-        definition: Any = import_module("yaml").safe_load(model.sql)
-        names = (
-            entry["name"]
-            for part in ("dimensions", "fields", "measures")
-            for entry in definition.get(part) or ()
-        )
-        sources = SqlSources([(name, frozenset({ALL_COLUMNS})) for name in names], complete=False)
-        return propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
-    is_unrestricted = permitted.all_columns and not (permitted.columns or permitted.withheld_keys)
-    if model.is_metered and is_unrestricted and not (model.has_header or model.has_pre_hooks):
-        # If no column loses a class, there is no need to ask the warehouse how it spells the result's columns.
-        sources = known.trace_query(model.engine, model.sql)
-        with suppress(UnwritableError):
-            refined = propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
-            if sources.complete and not refined.withheld_keys:
-                return permitted
-    if not model.has_header:
-        model.run_pre_hooks()
-        return propagate_withheld_classes(
-            trace_query_sources(
-                model.engine,
-                model.subquery[1:-2],
-                lambda table: None if model.has_pre_hooks else known.find(table),
-            ),
-            permitted,
-            model.engine,
-            format_remedy,
-        )
-    # The query may depend on its `sql_header`, which dbt runs only together with the query, so the database can't be
-    # consulted.
-    sources = trace_column_sources(model.sql, model.dialect)
-    if not sources.complete:
+        return check(tracer.describe(model, _trace_metric_view(model)))
+    if model.has_header:
+        # The query may depend on its `sql_header`, which dbt runs only together with the query.
+        sources = trace_column_sources(model.sql, model.dialect)
+        if (
+            lineage := tracer.describe(model, sources)
+            if sources.complete
+            else tracer.trace_without_result(model)
+        ):
+            return check(lineage)
         text = (
             "Comity cannot determine the sources of the model's columns, which may have a data class. Move"
             " the model's sql_header into a pre_hook."
         )
         raise build_unwritable_error("columns_undeclared", text)
-    return propagate_withheld_classes(sources, permitted, model.engine, format_remedy)
+    is_unrestricted = permitted.all_columns and not (permitted.columns or permitted.withheld_keys)
+    if model.is_metered and is_unrestricted and not model.has_pre_hooks:
+        # If no column loses a class, there is no need to ask the warehouse how it spells the result's columns.
+        with suppress(UnwritableError):
+            if (lineage := tracer.trace_without_result(model)) and not check(lineage).withheld_keys:
+                return permitted
+    model.run_pre_hooks()
+    return check(tracer.trace_exactly(model))
 
 
-def _format_class_remedy(data_class: str, *, is_under_dagster: bool) -> str:
-    meta = f"{{comity: {{data_class: {data_class}}}}}"
-    remedy = (
-        "List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`:"
-        f" {meta}."
+def _trace_metric_view(model: DbtModel) -> SqlSources:
+    """Assume that any column may be derived from any input column, because the definition is YAML."""
+    definition: Any = import_module("yaml").safe_load(model.sql)
+    columns: list[tuple[str, frozenset[str]]] = []
+    for part in ("dimensions", "fields", "measures"):
+        columns += [(entry["name"], frozenset({ALL_COLUMNS})) for entry in definition.get(part) or ()]
+    return SqlSources(columns, complete=False)
+
+
+def _forget_inputs(note: ColumnAnnotationSpec, sources: Collection[str]) -> ColumnAnnotationSpec:
+    """Make the node declare these sources, even if it finds no class for them in their inputs."""
+    return replace(note, inputs={name: assets for name, assets in note.inputs.items() if name not in sources})
+
+
+def _find_classified_sources(
+    note: ColumnAnnotationSpec, permitted: PermittedOutput, is_classified: Callable[[str], bool]
+) -> frozenset[str]:
+    """Return the sources that have a class by their name, unless they have none in the inputs they are read from."""
+    member = permitted.asset.partition("/")[0]
+
+    def has_class(source: str, entry: ClassifiedColumnKeys) -> bool:
+        keys = compute_matching_hex_keys(source) & split_column_keys(entry.read)
+        absent = (entry.absent.get(f"{member}/{asset}", "") for asset in note.inputs.get(source) or [""])
+        return any(keys - split_column_keys(each) for each in absent)
+
+    return frozenset(
+        source
+        for source in note.sources
+        if source == ALL_COLUMNS
+        or (is_classified(source) and any(has_class(source, entry) for entry in permitted.classed))
     )
-    if is_under_dagster:
-        remedy += (
-            " If the model uses macros, such as `dbt_utils.star`, you can instead run `dbt compile` so that Dagster's"
-            " manifest has the expanded SQL, and then reload the definitions."
-        )
-    return remedy
+
+
+def _format_class_remedy(data_class: str) -> str:
+    return (
+        "Build the model again. If that fails too, assign the class in the column's `meta`:"
+        f" {{comity: {{data_class: {data_class}}}}}."
+    )
 
 
 def require_classified_older_rows(

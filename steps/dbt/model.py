@@ -212,7 +212,7 @@ class DbtModel:
     def has_header(self) -> bool:
         """Whether dbt runs a `sql_header` before the query."""
         # The `set_sql_header` macro stores its text in the same setting.
-        return bool(self.node.config.get("sql_header"))
+        return bool(str(self.node.config.get("sql_header") or "").strip())
 
     @property
     def sql(self) -> str:

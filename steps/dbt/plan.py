@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from comity.node.client import CodedReason, InputSpec, PermittedOutput, SourceManifest
 from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.relation_schemas import InputRelation, RelationsResponse
 from comity.node.client.step_schemas import DatasetLocation
@@ -19,6 +20,8 @@ from comity.protocol.bodies.engine_media_types import has_scan_parameters
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+
+T = TypeVar("T")
 
 GOVERNED_VARIABLE: Final = "COMITY_GOVERNED"
 """Environment variable: set to 1 by Comity while it runs dbt for production, so that a dbt hook can require it."""
@@ -65,6 +68,10 @@ class DbtPlan:
         is_preview: Whether the step runs in a preview, which may read production's relations.
         guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
         is_under_dagster: Whether Dagster started the command, so that advice about Dagster applies.
+        names: The asset names of the models that the step builds or reads, keyed by unique ID.
+        lineage: What the node remembers about each model's compiled SQL, keyed by unique ID.
+        revision: The number of follow-up decisions under which the step has continued.
+        channel: The socket at which a Dagster step accepts requests for follow-up decisions, if there is one.
     """
 
     models: dict[str, PermittedOutput]
@@ -82,6 +89,10 @@ class DbtPlan:
     is_preview: bool = False
     guard: DbtGuard | None = None
     is_under_dagster: bool = False
+    names: dict[str, str] = field(default_factory=dict[str, str])
+    lineage: dict[str, ModelLineage] = field(default_factory=dict[str, ModelLineage])
+    revision: int = 0
+    channel: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +117,7 @@ class ModelResult:
         failure_tables: The tables in which the model's tests store the rows that fail.
         earlier_inputs: The step's inputs of which this dbt command reads another version than the latest.
         exposure: If the model isn't an export but an external exposure reads it, a phrase that says so.
+        revision: The plan's revision when dbt started the model.
     """
 
     model: str
@@ -127,6 +139,7 @@ class ModelResult:
     failure_tables: list[str] = field(default_factory=list[str])
     earlier_inputs: list[InputSpec] = field(default_factory=list[InputSpec])
     exposure: str = ""
+    revision: int = 0
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:
@@ -187,6 +200,14 @@ def _add_earlier_relations(result: ModelResult, earlier: ModelResult | None) -> 
     return replace(result, build=replace(result.build, other_relations=others))
 
 
+def _read_lines(path: Path, line_type: type[T]) -> list[T]:
+    """Decode a file's lines, except for one that is still being written."""
+    try:
+        return msgspec.json.Decoder(line_type).decode_lines(path.read_bytes().rpartition(b"\n")[0])
+    except (OSError, msgspec.DecodeError):
+        return []
+
+
 class ModelResultsFile:
     """The JSON Lines file in which dbt processes report the models that they built. Each line is read only once."""
 
@@ -194,6 +215,7 @@ class ModelResultsFile:
         self.path = path
         self._reached_models_path = path.with_suffix(".reached")
         self._selected_models_path = path.with_suffix(".selected")
+        self._lineage_path = path.with_suffix(".lineage")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -219,13 +241,23 @@ class ModelResultsFile:
 
     def list_skipped(self) -> set[str]:
         """Return the models that dbt has skipped, and that none of the step's other commands has tried to build."""
-        try:
-            reached = set(
-                msgspec.json.Decoder(tuple[str, bool]).decode_lines(self._reached_models_path.read_bytes())
-            )
-        except (OSError, msgspec.DecodeError):
-            return set()
-        return {model for model, _ in reached if (model, False) not in reached}
+        return {model for model, _ in self._read_reached_models()} - self.list_started()
+
+    def list_started(self) -> set[str]:
+        return {model for model, is_skipped in self._read_reached_models() if not is_skipped}
+
+    def _read_reached_models(self) -> list[tuple[str, bool]]:
+        return _read_lines(self._reached_models_path, tuple[str, bool])
+
+    def append_lineage(self, lineage: ModelLineage) -> None:
+        """Record a model's traced lineage, whose `asset` is dbt's unique ID."""
+        with open(self._lineage_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(lineage) + b"\n")
+
+    def pop_lineage(self) -> list[ModelLineage]:
+        traced = _read_lines(self._lineage_path, ModelLineage)
+        self._lineage_path.unlink(missing_ok=True)
+        return traced
 
     def read_latest(self) -> dict[str, ModelResult]:
         """Read any new lines, and return the latest result for each model, keyed by dbt's unique ID.

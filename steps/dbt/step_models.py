@@ -5,11 +5,13 @@ from __future__ import annotations
 import secrets
 import shutil
 import sys
+import threading
 import weakref
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import cast
@@ -22,20 +24,26 @@ from comity.node.client import (
     PermittedOutput,
     RefusalRequest,
     SourceManifest,
+    StepRequest,
 )
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.follow_up_channel import FollowUpServer
+from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel, describe_failure, request_follow_up
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
+from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
 from comity.steps.engines.restricting import build_withheld_report
-from comity.steps.lifecycle.errors import StepRefused, translate_node_error
+from comity.steps.lifecycle.errors import StepError, StepRefused, WriteRefused, translate_node_error
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion, mark_older_rows
 
 
@@ -67,7 +75,9 @@ class DbtModelOutput(InPlaceOutputWriter):
 class DbtModels:
     """The dbt models of one step, with the plan that says which may be built and dbt's build results.
 
-    `ids` maps each asset name to the model's unique ID in dbt.
+    Attributes:
+        ids: The unique ID in dbt of each asset name.
+        lock: Hold this while recording a model, so that a follow-up decision doesn't replace its permit meanwhile.
     """
 
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
@@ -75,6 +85,11 @@ class DbtModels:
         self._earlier_inputs: dict[tuple[str, str], int] = {}
         self._prepared: set[str] = set()
         self._warnings: set[str] = set()
+        self.lock = threading.RLock()
+        self._codes: dict[str, str] = {}
+        self._revised_at: dict[str, int] = {}
+        """The revision of the plan in which each model's terms last changed."""
+        self._server: FollowUpServer | None = None
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = ModelResultsFile(self._folder / "results.jsonl")
@@ -82,6 +97,8 @@ class DbtModels:
 
     def close(self) -> None:
         """Delete the plan and results files now. Otherwise, they last until the process exits normally."""
+        if self._server is not None:
+            self._server.close()
         self._remove_folder()
 
     def set_plan(
@@ -133,8 +150,79 @@ class DbtModels:
             relations=replace(known, inputs=[]),
             inputs=inputs,
             defined_assets=list(defined),
+            names={model: name for name, model in defined.items()},
             is_preview=bool(step.response.apart),
         )
+
+    def fetch_lineage(self, client: NodeClient, request: StepRequest) -> None:
+        self.load_lineage(request, fetch_model_lineage(client, list(self.ids)))
+
+    def load_lineage(self, request: StepRequest, remembered: Mapping[str, ModelLineage]) -> None:
+        """Let dbt reuse the traces that the node remembers, and prepare `save_lineage`."""
+        self._codes = list_model_codes(request)
+        lineage = {
+            self.ids[name]: each
+            for name, each in remembered.items()
+            if name in self.ids and each.code == self._codes.get(name)
+        }
+        names = {model: name for name, model in self.ids.items()} | self.plan.names
+        self.plan = replace(self.plan, lineage=lineage, names=names)
+
+    def save_lineage(self, client: NodeClient) -> bool:
+        """Have the node remember what dbt has traced outside a preview, and return whether there was anything."""
+        traced = {self.plan.names.get(each.asset, ""): each for each in self._results.pop_lineage()}
+        if traced and not self.plan.is_preview:
+            save_model_lineage(client, self._codes, traced)
+        return bool(traced)
+
+    def repeat_audit_mode_request(self, client: NodeClient, request: StepRequest) -> None:
+        """Save the lineage of an audit mode build, and have the node predict the decision again with it."""
+        if self.save_lineage(client):
+            with suppress(NodeError):
+                RetryingClient(client, 0.0).submit_step(replace(request, wait_s=0.0))
+
+    def follow_up(
+        self, step: StepLifecycle, log: Callable[[str, int], None], traced: SourcesByModel
+    ) -> FollowUpResult:
+        """Request a follow-up decision with the sources that dbt has traced, keyed by unique ID."""
+        names = {model: name for name, model in self.ids.items()}
+        with self.lock:
+            started = {
+                names[model] for model in self._results.list_started() - traced.keys() if model in names
+            }
+            try:
+                omitted = request_follow_up(
+                    step, {names[model]: traced[model] for model in traced}, started, log
+                )
+            except StepError as error:
+                return FollowUpResult(
+                    self.plan.revision, stopped=dict.fromkeys(traced, describe_failure(error))
+                )
+            models: dict[str, PermittedOutput] = {}
+            values = None
+            for slot in step.list_unrecorded_outputs():
+                output = step.require_permitted_output(*slot)
+                values = output.values
+                if (name := AssetName.from_id(slot.asset).path) not in started:
+                    models[self.ids[name]] = replace(output, values=None)
+            stopped = {self.ids[name]: cause for name, cause in omitted.items()}
+            revision = self.plan.revision + 1
+            self._revised_at |= dict.fromkeys((*models, *stopped), revision)
+            self.plan = replace(
+                self.plan,
+                models=self.plan.models | models,
+                stopped=self.plan.stopped | stopped,
+                revision=revision,
+            )
+            return FollowUpResult(revision, models, stopped, values)
+
+    def serve_follow_ups(self, step: StepLifecycle, log: Callable[[str, int], None]) -> None:
+        """Accept requests for follow-up decisions from the dbt processes that the step starts."""
+        # Without a socket, a model that needs one fails once, because the node remembers its lineage.
+        with self.lock, suppress(OSError):
+            if self._server is None:
+                self._server = FollowUpServer(str(self._folder / "step"), partial(self.follow_up, step, log))
+                self.plan = replace(self.plan, channel=self._server.path)
 
     def require_full_refresh(self, names: Iterable[str]) -> None:
         """Make dbt refuse to keep the existing rows of these models, whose records were lost in a restore."""
@@ -183,6 +271,12 @@ class DbtModels:
     ) -> DbtModelOutput:
         """Report a built model's warnings and columns, and return the writer that records the model."""
         self._prepared.add(build_result.model)
+        if build_result.revision < self._revised_at.get(build_result.model, 0):
+            text = (
+                f"{slots[0].name} was not recorded, because another dbt command in this step replaced its permit."
+                " Run the step again."
+            )
+            raise WriteRefused(text, [CodedReason("columns_undeclared", message=text)], step.response)
         for warning in build_result.warnings:
             # A warning about a schema would otherwise be repeated for each of its models.
             if warning not in self._warnings:

@@ -44,6 +44,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     outputs = {name: output for name, output in found.items() if output and output.mode in PERMITTED_OUTCOMES}
     models.set_plan(outputs.values(), step.request.sources if step.response.holds_sources else None)
     models.load_relations(step, task.project.models)
+    models.load_lineage(step.request, task.lineage)
     if cause := RelationRules(models.plan.relations).find_destination_problem(task.relations.values()):
         raise build_refusal(cause)
     if outputs:
@@ -56,7 +57,9 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
             has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
         )
     values = next((output.values for output in step.response.outputs), None)
-    enforcer = PermitEnforcer(replace(models.plan, values=values))
+    enforcer = PermitEnforcer(
+        replace(models.plan, values=values), partial(models.follow_up, step, log_to_dbt)
+    )
     if problem := check_parsed_manifest(enforcer, task.manifest):
         raise build_refusal(CodedReason("context_drifted", message=problem))
     enforcer.load_manifest(task.manifest)

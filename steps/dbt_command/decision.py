@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -19,6 +19,7 @@ from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.remembered_lineage import fetch_model_lineage
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.lifecycle.errors import (
@@ -78,13 +79,19 @@ def request_permits(
         `StepError`: if all models are refused or still deferred, or a required decision can't be obtained.
         `ConfigError`: if the project or an option is invalid.
     """
-    project, request = task.project, _build_request(task, code, options)
+    project = task.project
+    project.require_distinct_names({*task.relations, *task.tests.values()})
     outputs, outage_wait_s = project.list_names(task.relations), resolve_outage_wait(options.wait_s)
 
     def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
         intent = response.intent[:INTENT_ID_CHARS]
         log_to_dbt(f"Waiting up to {remaining_s:.0f} s for {needs} (intent {intent}).", logging.INFO)
 
+    if outputs:
+        # A failure is reported by the request for the decision.
+        with suppress(NodeError, ConfigError):
+            task.lineage = fetch_model_lineage(create_node_client(options.node), outputs)
+    request = _build_request(task, code, options)
     try:
         client = RetryingClient(create_node_client(options.node), outage_wait_s, notify=log_to_dbt)
         if stack is not None:
@@ -115,7 +122,6 @@ def _take_lease(task: DbtTask, client: RetryingClient, request: StepRequest, sta
 
 def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions) -> StepRequest:
     project = task.project
-    project.require_distinct_names({*task.relations, *task.tests.values()})
     outputs = project.list_names(task.relations)
     parents = {parent for name in outputs for parent in project.parents[name]}.difference(outputs)
     request = StepRequest(
@@ -125,7 +131,7 @@ def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions
         step=project.name,
         job=project.name,
         code=code.digest,
-        outputs=list(map(project.build_output_spec, outputs)),
+        outputs=[project.build_output_spec(name, task.lineage.get(name)) for name in outputs],
         inputs=[
             InputSpec(name)
             for name in (sorted(parents) if outputs else project.list_names(task.tests.values()))

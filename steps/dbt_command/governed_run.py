@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -16,6 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
+from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
@@ -49,7 +49,8 @@ class GovernedRun:
         # From here until the process exits, there are temporary files to delete, and then also queries to cancel.
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             interrupt_once(signal.SIGTERM)
-        self._task, self._options, self._lock = task, options, threading.Lock()
+        self._task = task
+        self._options = options
         self._names = {model: task.project.tables[model].asset for model in task.relations}
         self._models = DbtModels({name: model for model, name in self._names.items()})
         # The plan for tests that run although no model may. dbt's hooks use its files until the command ends.
@@ -72,6 +73,7 @@ class GovernedRun:
         try:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:
+                stack.callback(self._save_lineage, step)
                 stack.callback(self._report_stops, step)
                 stack.enter_context(step.client.summarize_warnings())
                 self._start(step)
@@ -114,6 +116,9 @@ class GovernedRun:
         self._check_unpermitted_models(lambda: step.client)
         exports = (build_audit_mode_export(step.response, name) for name in self._models.ids)
         self._models.set_audit_plan(filter(None, exports))
+        if step.response.in_audit_mode:
+            self._models.load_lineage(step.request, self._task.lineage)
+            install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
         install_build_observer(partial(record_audit_mode_columns, self._models.plan))
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
@@ -148,7 +153,7 @@ class GovernedRun:
         name = self._names.get(node.unique_id, "")
         try:
             if name and status == "success" and self._step is not None:
-                with self._lock:
+                with self._models.lock:
                     self._record_model(self._step, name)
             elif self._tests is not None and not (self.is_canceled and status == "error"):
                 self._tests.report_result(node, status, message)
@@ -169,6 +174,12 @@ class GovernedRun:
                 self._written[name] = version.actuation
         elif (result := self._models.get_build_result(name)) and result.returned is not None:
             send_audit_column_report(step.client, step.request, result.returned)
+
+    def _save_lineage(self, step: StepLifecycle) -> None:
+        if not step.response.in_audit_mode:
+            self._models.save_lineage(step.client)
+        elif not find_preview(self._options.credential):
+            self._models.repeat_audit_mode_request(step.client, step.request)
 
     def _report_stops(self, step: StepLifecycle) -> None:
         """Tell the node why permitted models weren't recorded, for `comity why` and audit reports."""

@@ -10,12 +10,16 @@ from typing import Any
 
 from comity.node.client import ColumnAnnotationSpec, OutputSpec, SourceManifest
 from comity.node.client.export_detection import detect_export, get_dbt_folder
+from comity.node.client.model_lineage import ModelLineage
+from comity.node.client.step_schemas import replace_column_sources
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.node.sql_tracing.dbt_manifest import (
     DbtColumns,
     find_dbt_ancestors,
+    hash_model_code,
     list_dbt_tables,
     may_retain_older_rows,
+    read_dbt_columns,
 )
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.dbt_sources import DbtSources
@@ -81,11 +85,19 @@ class DbtProject:
     def read_columns(self, name: str) -> DbtColumns:
         return self.tables[self.ids[name]].load_columns()
 
-    def build_output_spec(self, name: str) -> OutputSpec:
+    def build_output_spec(self, name: str, remembered: ModelLineage | None = None) -> OutputSpec:
+        """Describe a model. Forecasting its lineage is slow, so that is skipped if `remembered` is of the same code."""
+        code = hash_model_code(self.manifest, self.ids[name])
+        if remembered is not None and remembered.code == code:
+            classes = build_annotations(read_dbt_columns(self.manifest, self.ids[name], with_sources=False))
+            notes = replace_column_sources(classes, remembered.columns)
+        else:
+            notes = build_annotations(self.read_columns(name))
         return OutputSpec(
             name,
             reads=self.parents[name],
-            column_notes=build_annotations(self.read_columns(name)),
+            column_notes=notes,
+            model_code=code,
             keeps_rows=self.is_incremental(name),
             sign=detect_export("", group=self.get_group(name), folder=get_dbt_folder(self.get_node(name))),
             has_reader=name in self.read_assets,
@@ -131,6 +143,7 @@ def build_annotations(columns: DbtColumns) -> list[ColumnAnnotationSpec]:
             name,
             [columns.classes[name]] if name in columns.classes else [],
             sorted(columns.sources.get(name, ())),
+            columns.inputs.get(name, {}),
         )
         for name in sorted({*columns.classes, *columns.sources})
     ]

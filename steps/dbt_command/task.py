@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
@@ -30,6 +31,7 @@ class DbtTask:
     Attributes:
         relations: The relation of each selected model, seed, and snapshot, keyed by unique ID.
         tests: The unique ID of the model that each selected data test is about.
+        lineage: What the node remembers about the selected models, keyed by asset name.
     """
 
     def __init__(self, task: Any, selected: Collection[str]) -> None:
@@ -37,6 +39,7 @@ class DbtTask:
         self.project = DbtProject(Path(task.config.project_root).resolve(), describe_manifest(task.manifest))
         self.relations = list_selected_relations(task, selected)
         self.tests = {test: model for test in selected if (model := self.project.find_tested_model(test))}
+        self.lineage: dict[str, ModelLineage] = {}
         self.invocation_id = str(import_module("dbt_common.invocation").get_invocation_id())
 
     def select_independent_tests(self) -> DbtTask:

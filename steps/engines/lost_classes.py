@@ -33,7 +33,11 @@ from comity.steps.enforcement.column_names import (
 from comity.steps.enforcement.export_checks import build_personal_data_error, require_allowlist
 from comity.steps.enforcement.obligations import build_invalid_column_error, parse_column_obligations
 from comity.steps.engines.engine_base import Engine
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+
+
+class LostClassError(UnwritableError):
+    """A column inherits a class that the permit neither withholds nor would record."""
 
 
 def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
@@ -133,12 +137,14 @@ def propagate_withheld_classes(
             if not read:
                 continue
             if written & {
-                *_compute_matching_keys(name),
+                *compute_matching_hex_keys(name),
                 compute_exemption_key(permitted.asset, escape_column_name(name)).hex(),
             }:
                 continue
             classified_sources = [
-                source for source in sources if source == ALL_COLUMNS or _compute_matching_keys(source) & read
+                source
+                for source in sources
+                if source == ALL_COLUMNS or compute_matching_hex_keys(source) & read
             ]
             if classified_sources:
                 lost.append((written <= withheld, data_class, min(classified_sources)))
@@ -152,11 +158,12 @@ def propagate_withheld_classes(
                     {name: f"may be derived from {source} with the class {PERSONAL}"}, permitted
                 )
             reason = f"Column {name!r} may be derived from {source} with the class {lost_class}."
-            raise build_unwritable_error(
+            error = build_unwritable_error(
                 "columns_undeclared",
                 f"{reason} This could not be detected before the run, so the column would be recorded without"
                 f" that class. {format_remedy(lost_class)}",
             )
+            raise LostClassError(error.cause)
     exempt = [name for name in permitted.exempt if compute_column_key_hex(name) not in newly_withheld]
     return replace(permitted, withheld_keys="".join(sorted(withheld | newly_withheld)), exempt=exempt)
 
@@ -170,5 +177,5 @@ def split_column_keys(joined: str) -> set[str]:
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
-def _compute_matching_keys(name: str) -> frozenset[str]:
+def compute_matching_hex_keys(name: str) -> frozenset[str]:
     return frozenset(key.hex() for key in list_name_and_wildcard_keys(escape_column_name(name)))

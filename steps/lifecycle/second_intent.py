@@ -114,8 +114,8 @@ def request_second_permit(
         and response.way == first_response.way
     )
     if not is_same_work or any(
-        _is_less_restrictive(permitted[slot], before)
-        or (is_enforced and _is_less_restrictive(before, permitted[slot]))
+        is_less_restrictive(permitted[slot], before)
+        or (is_enforced and is_less_restrictive(before, permitted[slot]))
         for slot, before in unrecorded.items()
     ):
         text = (
@@ -126,7 +126,7 @@ def request_second_permit(
     return response
 
 
-def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
+def is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
     """Check whether a new permit may allow something that an earlier permit (`before`) didn't.
 
     That is the case if it allows a column that was withheld, or if it drops or changes an obligation. Even tightening

@@ -588,11 +588,7 @@ class StepLifecycle:
             `StepError`: if no new permit is granted. Also if the new permit allows an additional column, drops an
                 obligation, or has different outputs, a different directory, or a different execution mode.
         """
-        unrecorded = {
-            slot: started.permitted
-            for slot, started in self._started_outputs.items()
-            if slot not in self.recorded_outputs
-        }
+        unrecorded = self.list_unrecorded_outputs()
         request = build_second_intent_request(
             self.request, self.response, unrecorded, self.recorded_outputs, copies
         )
@@ -601,23 +597,36 @@ class StepLifecycle:
             response = request_second_permit(
                 self.client, request, self.response, unrecorded, self.wait_max_s, is_enforced=is_enforced
             )
-            response, started = start_outputs(
-                self.client,
-                request,
-                response,
-                response.outputs,
-                has_read=True,
-                exchange_copy_assets=self.exchange_copy_assets,
-                sealing=(self.sealable_assets, self.keyring),
-                # The node checked the inputs at the first start, and the step has since read them.
-                evidence=(),
-            )
+            self.continue_under(request, response, response.outputs)
         except StepError as error:
             self._rejected_second_decision = error.answer
             raise
+
+    def list_unrecorded_outputs(self) -> dict[AssetPartitionKey, PermittedOutput]:
+        """Return the terms of each output that has been started, but not recorded."""
+        started = self._started_outputs
+        return {slot: started[slot].permitted for slot in started if slot not in self.recorded_outputs}
+
+    def continue_under(
+        self, request: StepRequest, response: StepResponse, outputs: Sequence[PermittedOutput]
+    ) -> None:
+        """Start `outputs` again under a follow-up decision, and give up the step's other unrecorded outputs."""
+        unrecorded = self.list_unrecorded_outputs()
+        response, started = start_outputs(
+            self.client,
+            request,
+            response,
+            outputs,
+            has_read=True,
+            exchange_copy_assets=self.exchange_copy_assets,
+            sealing=(self.sealable_assets, self.keyring),
+            # The node checked the inputs at the first start, and the step has since read them.
+            evidence=(),
+        )
         others = (output for output in self.response.outputs if get_output_slot(output) not in unrecorded)
         self.response = replace(response, outputs=[*others, *response.outputs])
-        self._started_outputs |= started
+        recorded = {slot: each for slot, each in self._started_outputs.items() if slot not in unrecorded}
+        self._started_outputs = recorded | started
 
     # New versions
 

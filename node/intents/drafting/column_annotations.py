@@ -6,6 +6,7 @@ versions.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -18,7 +19,6 @@ from comity.attestation.evaluation.inherited_classes import (
     get_column_labels,
     get_listed_column_classes,
     get_pattern_column_classes,
-    get_policy_column_classes,
     unpack_column_classes,
 )
 from comity.attestation.evaluation.lineage import VerifiedInput
@@ -27,6 +27,8 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.model_lineage import list_output_annotations
+from comity.node.derived_state.unclassified_inputs import collect_classified_keys
 from comity.node.derived_state.undeclared_columns import add_undeclared_columns
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.execution import ColumnAnnotation, MaterializationRecord, PartitionGroup
@@ -37,12 +39,12 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_matching_keys,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 WILDCARD_SOURCES_MAX: Final = 256
 """Maximum number of classified columns that `ALL_COLUMNS` expands to in an annotation, to keep intents small.
 
-If this limit causes a class to be lost, the dbt process detects the loss and refuses the model.
+If this limit causes a class to be lost, the dbt process detects the loss and lists the sources itself.
 """
 
 
@@ -73,12 +75,11 @@ def add_column_annotations(
     if governance is None or governance.edition < Edition.THIRD:
         return partition_groups
     has_annotations = any(
-        annotation_spec.column_notes or annotation_spec.keeps_rows or annotation_spec.is_unseen
-        for annotation_spec in outputs.values()
+        output.column_notes or output.model_code or output.keeps_rows or output.is_unseen
+        for output in outputs.values()
     )
     if not copies and not has_annotations:
         return partition_groups
-    classified_keys: set[bytes] = set()
     input_records = core.record_set.get_all(
         {source for group in partition_groups for source in group.inputs}, MaterializationRecord
     )
@@ -88,44 +89,63 @@ def add_column_annotations(
         for record in all_inputs
         if (state := record.header.governance)
     }
+    keys_by_asset = defaultdict[str, set[bytes]](set)
     for asset, entries in states:
-        classified_keys.update(
-            *unpack_column_classes(governance, entries).values(),
-            *get_policy_column_classes(governance, asset).values(),
-        )
+        keys_by_asset[asset] |= collect_classified_keys(governance, asset, entries)
+    classified_keys = set[bytes]().union(*keys_by_asset.values())
+    assets_by_record = {record.id: record.body.asset for record in all_inputs}
     annotated_groups: list[PartitionGroup] = []
     # Each output's parents come before it in this list.
     for group in partition_groups:
         output = outputs[group.asset]
         own_copies = [copy for copy in copies if copy.asset == group.asset]
-        annotation_specs = add_copy_sources_to_annotations(governance, output.column_notes, own_copies)
+        annotation_specs = list_output_annotations(core, output)
+        inputs = {partition_groups[index].asset for index in group.parents}
+        inputs.update(assets_by_record[key] for key in group.collect_input_ids() & assets_by_record.keys())
+        own_keys = collect_classified_keys(governance, group.asset)
+        if not group.columns:
+            input_keys = {AssetName.from_id(asset).path: keys_by_asset[asset] | own_keys for asset in inputs}
+            annotation_specs = [_omit_unclassified_sources(spec, input_keys) for spec in annotation_specs]
+        annotation_specs = add_copy_sources_to_annotations(governance, annotation_specs, own_copies)
         classified_keys.update(*get_pattern_column_classes(governance, group.asset).values())
         if any(ALL_COLUMNS in annotation_spec.sources for annotation_spec in annotation_specs):
-            names = sorted(
-                {
-                    name
-                    for name in _iter_input_column_names(core, governance, group, annotated_groups)
-                    if compute_matching_keys(name) & classified_keys
-                }
-            )
-            possible_sources = [unescape_column_name(name) for name in names[:WILDCARD_SOURCES_MAX]]
-            annotation_specs = [
-                replace(annotation_spec, sources=[*annotation_spec.sources, *possible_sources])
-                if ALL_COLUMNS in annotation_spec.sources
-                else annotation_spec
-                for annotation_spec in annotation_specs
-            ]
+            names = _iter_input_column_names(core, governance, group, annotated_groups)
+            annotation_specs = _expand_wildcards(annotation_specs, names, classified_keys)
         if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
             annotation_specs = _add_classes_from_retained_rows(core, governance, group, annotation_specs)
         annotations = _build_column_annotations(group.asset, annotation_specs, classified_keys, own_copies)
-        classified_keys.update(
-            (compute_column_key(annotation.name) for annotation in annotations),
-            *get_listed_column_classes(governance, group.asset).values(),
-        )
+        own_keys.update(compute_column_key(annotation.name) for annotation in annotations)
         for crossing in group.crossings:
-            classified_keys.update(*unpack_column_classes(governance, crossing.state.column_classes).values())
+            own_keys.update(*unpack_column_classes(governance, crossing.state.column_classes).values())
+        classified_keys |= own_keys
+        keys_by_asset[group.asset].update(
+            own_keys, *(keys_by_asset[asset] for asset in inputs - {group.asset})
+        )
         annotated_groups.append(msgspec.structs.replace(group, column_notes=annotations))
     return add_undeclared_columns(core, annotated_groups, outputs, assumed_inputs)
+
+
+def _omit_unclassified_sources(
+    spec: ColumnAnnotationSpec, input_keys: Mapping[str, set[bytes]]
+) -> ColumnAnnotationSpec:
+    """Omit each source that has no class in the inputs that it is read from, whatever its name has in other inputs."""
+    unclassified = set[str]()
+    for source, assets in spec.inputs.items():
+        keys = {ALL_COLUMNS_KEY, *compute_matching_keys(escape_column_name(source))}
+        if assets and all(keys.isdisjoint(input_keys.get(asset, keys)) for asset in assets):
+            unclassified.add(source)
+    return replace(spec, sources=[source for source in spec.sources if source not in unclassified])
+
+
+def _expand_wildcards(
+    specs: Iterable[ColumnAnnotationSpec], input_columns: Iterable[str], classified_keys: set[bytes]
+) -> list[ColumnAnnotationSpec]:
+    names = sorted({name for name in input_columns if compute_matching_keys(name) & classified_keys})
+    sources = [unescape_column_name(name) for name in names[:WILDCARD_SOURCES_MAX]]
+    return [
+        replace(spec, sources=[*spec.sources, *sources]) if ALL_COLUMNS in spec.sources else spec
+        for spec in specs
+    ]
 
 
 def get_applicable_column_copies(core: CoalitionCore, request: StepRequest) -> Sequence[ColumnCopy]:

@@ -1,0 +1,58 @@
+"""Carries a dbt process's requests for follow-up decisions to its Dagster step, over a socket in a private folder."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+
+from comity.node.client import CodedReason
+from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel
+
+
+class FollowUpServer:
+    """Answers one request at a time, in a thread of its own, until it is closed.
+
+    Raises:
+        `OSError`: if the socket can't be created, for example because its path is too long.
+    """
+
+    def __init__(self, path: str, handle: Callable[[SourcesByModel], FollowUpResult]) -> None:
+        self.path = path
+        self._handle = handle
+        self._listener = socket.create_server(path, family=socket.AF_UNIX)  # type: ignore[arg-type]
+        threading.Thread(target=self._serve, name="comity-dbt-follow-ups", daemon=True).start()
+
+    def close(self) -> None:
+        # An empty request ends the thread, which closing the socket wouldn't do on every system.
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(self.path)
+
+    def _serve(self) -> None:
+        with self._listener:
+            while True:
+                connection, _ = self._listener.accept()
+                with suppress(OSError), connection, connection.makefile("rb") as stream:
+                    if not (line := stream.readline()):
+                        return
+                    result = self._handle(msgspec.json.decode(line, type=SourcesByModel))
+                    connection.sendall(msgspec.json.encode(result))
+
+
+def request_from_step(path: str, traced: SourcesByModel) -> FollowUpResult:
+    """Send a request and wait for its result. If the step has ended, the result stops the models."""
+    try:
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
+            connection.connect(path)
+            connection.sendall(msgspec.json.encode(traced) + b"\n")
+            return msgspec.json.decode(stream.read(), type=FollowUpResult)
+    except (OSError, msgspec.DecodeError):
+        message = (
+            "The model needs a follow-up decision, but its Dagster step didn't respond. Run the step again."
+        )
+        return FollowUpResult(
+            0, stopped=dict.fromkeys(traced, CodedReason("columns_undeclared", message=message))
+        )
