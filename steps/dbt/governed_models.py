@@ -52,6 +52,7 @@ from comity.steps.dbt.restricting import (
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
+from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import build_skipped_scan_warnings
@@ -138,11 +139,9 @@ class PermitEnforcer:
         self._manifest = manifest
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
-        for test in (
-            node for node in manifest.nodes.values() if getattr(node, "should_store_failures", False)
-        ):
-            for model in self._states.keys() & test.depends_on.nodes:
-                self._states[model].failure_tables.append(f"{test.schema}.{test.alias}")
+        for model, tables in find_failure_tables(manifest).items():
+            if model in self._states:
+                self._states[model].failure_tables[:] = tables
 
     def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
         """Return a message if the selected models must not be built with this target, or else an empty string."""

@@ -26,10 +26,8 @@ from comity.node.client import (
     SourceManifest,
     StepRequest,
 )
-from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName
@@ -38,6 +36,7 @@ from comity.steps.dbt.follow_up_channel import FollowUpServer
 from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel, describe_failure, request_follow_up
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
+from comity.steps.dbt.stored_failures import StoredFailureWarnings
 from comity.steps.engines.restricting import build_withheld_report
 from comity.steps.lifecycle.errors import StepError, StepRefused, WriteRefused, translate_node_error
 from comity.steps.lifecycle.output import InPlaceOutputWriter
@@ -81,6 +80,7 @@ class DbtModels:
     """
 
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
+        self._failure_warnings = StoredFailureWarnings()
         self.ids = ids
         self._earlier_inputs: dict[tuple[str, str], int] = {}
         self._prepared: set[str] = set()
@@ -314,16 +314,8 @@ class DbtModels:
     def warn_about_stored_failures(self, step: StepLifecycle, name: str) -> None:
         """Warn if the tests of a model that was just recorded can copy its classified columns to other tables."""
         build_result = self.get_build_result(name) if name in self.ids else None
-        if build_result is None or not build_result.failure_tables:
-            return
-        with suppress(NodeError):
-            known = step.client.find_column_classes(ColumnClassesRequest(name, build_result.columns)).classes
-            if columns := [column for column in build_result.columns if known.get(column)]:
-                step.client.warn(
-                    f"{name} has classified columns ({format_truncated_list(columns)}), and its tests store failing"
-                    f" rows in {format_truncated_list(build_result.failure_tables)}. The copies have no record, and no"
-                    " policy applies to them. Turn off store_failures, or restrict access to their schema."
-                )
+        if build_result is not None:
+            self._failure_warnings.warn(step.client, name, build_result.columns, build_result.failure_tables)
 
     def list_stop_codes(self, step_codes: Sequence[str]) -> dict[str, list[str]]:
         """Return the codes of refused and skipped models. If Comity stopped the step, `step_codes` explain skips."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 from comity.node.client.export_detection import (
     ProjectAsset,
     get_dbt_folder,
+    get_dbt_package,
     get_dbt_schema,
 )
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
@@ -126,6 +127,7 @@ def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]
             sources=project.read_columns(name).sources if traces else {},
             has_location=True,
             exposures=exposures.get(project.ids[name], {}),
+            package=get_dbt_package(project.manifest, node),
         )
 
 
