@@ -16,7 +16,6 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.engine_outputs import is_engine_output
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import (
     ExportHints,
     get_dbt_manifest,
@@ -42,6 +41,7 @@ from comity.steps.lifecycle.exports import (
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non_table_return
 
 if TYPE_CHECKING:
+    from comity.dagster_bridge.gate.engine_tables import EngineTables
     from comity.steps.dbt.step_models import DbtModels
     from comity.steps.evidence.direct_writes import DirectWrite
 
@@ -130,6 +130,10 @@ class AuditModeStep:
     _dbt: DbtModels | None = None
 
     def inspect_output(self, name: str, value: object) -> None:
+        if self._dbt is not None:
+            from comity.steps.dbt.predicted_refusals import RefusalReporter
+
+            RefusalReporter(self.client, self.request, self._dbt).report_model(name)
         build_result = (
             self._dbt.get_build_result(name) if self._dbt is not None and name in self._dbt.ids else None
         )
@@ -148,17 +152,21 @@ class AuditModeStep:
             partial(send_audit_column_report, self.client, self.request),
         )
 
-    def plan_dbt_reports(self, context: StepExecutionContext) -> DbtModels | None:
-        """Return a plan under which dbt reports its models' lineage and exports, or `None` if it builds no model."""
-        from comity.steps.dbt.step_models import DbtModels
+    def plan_dbt_reports(self, context: StepExecutionContext, tables: EngineTables) -> DbtModels | None:
+        """Return a plan under which dbt reports lineage, exports, and predicted refusals, or `None` without models."""
+        from comity.dagster_bridge.gate.dbt_models import find_dbt_models
+        from comity.steps.dbt.predicted_refusals import RefusalReporter
 
-        ids: dict[str, str] = {}
-        for key in context.assets_def.keys if context.assets_def is not None else ():
-            if model := get_asset_metadata(context, key).get(DBT_ID):
-                ids[get_step_asset_id(context, key)] = str(model)
-        if not ids:
-            return None
-        self._dbt = DbtModels(ids)
-        self._dbt.set_audit_plan(filter(None, (build_audit_mode_export(self.response, name) for name in ids)))
-        self._dbt.fetch_lineage(self.client, self.request)
+        keys = context.assets_def.keys if context.assets_def is not None else ()
+        self._dbt = find_dbt_models(context, keys, tables)
+        if self._dbt is not None:
+            exports = (build_audit_mode_export(self.response, name) for name in self._dbt.ids)
+            self._dbt.set_audit_plan(filter(None, exports))
+            self._dbt.fetch_lineage(self.client, self.request)
+            manifest = next(
+                filter(None, (get_dbt_manifest(get_asset_metadata(context, key)) for key in keys)), None
+            )
+            RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(
+                manifest or {"nodes": {}}
+            )
         return self._dbt

@@ -328,9 +328,10 @@ class Gate:
         if guard is not None and cached.step is not None and cached.step.withholds_data:
             # This step has a permit for its assets, but dbt wouldn't apply it.
             guard = replace(guard, outputs=[])
+        tables = self.get_engine_tables(context)
         with cached.lock:
             if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
-                cached.dbt = cached.audit_step.plan_dbt_reports(context)
+                cached.dbt = cached.audit_step.plan_dbt_reports(context, tables)
             if guard is None and not (cached.dbt and cached.dbt.ids):
                 return command
             cached.dbt = cached.dbt or DbtModels({})

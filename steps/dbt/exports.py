@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
+from comity.steps.dbt.predicted_refusals import predict_refusal
 from comity.steps.enforcement.export_checks import require_no_pii
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, needs_pii_scan
 from comity.steps.engines.contents import EngineRows
@@ -67,15 +68,19 @@ def _translate_engine_errors() -> Generator[None]:
 
 
 def record_audit_mode_columns(plan: DbtPlan, model: DbtModel) -> None:
-    """Report the columns of an export that dbt built in audit mode, by appending them to the run's results file.
+    """Append an export's columns, and a model's predicted refusal, to the results file of a run in audit mode.
 
     Errors are ignored, so that reporting never fails the build.
     """
-    permitted = plan.models.get(model.id)
-    if permitted is None:
-        return
-    with contextlib.suppress(Exception), model.read_committed_state():
-        returned = describe_query_columns(model.engine, model.stored_rows, permitted)
-        ModelResultsFile(Path(plan.results)).append(
-            ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)
-        )
+    returned = None
+    if permitted := plan.models.get(model.id):
+        with contextlib.suppress(Exception), model.read_committed_state():
+            returned = describe_query_columns(model.engine, model.stored_rows, permitted)
+    refusal = predict_refusal(plan, model)
+    if returned or refusal:
+        with contextlib.suppress(OSError):
+            ModelResultsFile(Path(plan.results)).append(
+                ModelResult(
+                    model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned, predicted_refusal=refusal
+                )
+            )

@@ -43,8 +43,10 @@ from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.restricting import (
     ModelWithholding,
+    has_restrictions,
     plan_model_restriction,
     prepare_warehouse,
+    require_allowed_digest_setting,
     require_supported_permit,
     restrict_model_query,
     uses_python_functions,
@@ -54,11 +56,10 @@ from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.enforcement.export_checks import require_allowlist
-from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND
-from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, as_sentence
 
 FOLLOW_UPS_MAX: Final = 2
 """The number of follow-up decisions for one model. Its pre-hooks can change what its query reads."""
@@ -264,12 +265,7 @@ class PermitEnforcer:
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         plan_scans(model, permitted, self._self_test)
-        if model.id in self._plan.without_digest and not permitted.unbound:
-            text = (
-                "The model's table has digest=False, which the policy must allow explicitly. Set"
-                " `unbound = true` in the asset's policy entry."
-            )
-            raise build_unwritable_error("output_not_bound", text)
+        require_allowed_digest_setting(self._plan, model, permitted)
 
     def _check_before_pre_hooks(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Find as many refusals as possible before the pre-hooks run, because they may delete rows to reload them.
@@ -277,7 +273,7 @@ class PermitEnforcer:
         The checks are repeated afterward, because a hook can change both the query's inputs and the table.
         """
         has_history = model.will_add_to_existing_table() or model.will_keep_stored_query()
-        can_be_refused = _has_restrictions(permitted) or bool(
+        can_be_refused = has_restrictions(permitted) or bool(
             permitted.classed or self._collect_withheld_upstream_columns(model)
         )
         if not (_lacks_allowlist(permitted) or (has_history and can_be_refused)):
@@ -287,7 +283,7 @@ class PermitEnforcer:
                 if _lacks_allowlist(permitted):
                     self._report_export_columns(model, permitted)
                 permitted = self._trace_columns(model, permitted)
-                if _has_restrictions(permitted):
+                if has_restrictions(permitted):
                     with_values = replace(permitted, values=self._get_permit_values(model))
                     plan_model_restriction(model, with_values, self._self_test)
             elif has_history and _lacks_allowlist(permitted):
@@ -309,14 +305,14 @@ class PermitEnforcer:
 
     def _check_existing_rows(self, model: DbtModel, permitted: PermittedOutput) -> None:
         state = self._states[model.id]
-        if _has_restrictions(permitted) and not state.has_checked_existing_rows:
+        if has_restrictions(permitted) and not state.has_checked_existing_rows:
             backup = require_permitted_existing_rows(model, permitted)
             state.backup = " and ".join(filter(None, (state.backup, backup)))
 
     def _restrict_query(self, model: DbtModel, permitted: PermittedOutput) -> None:
         self._report_export_columns(model, permitted)
         permitted = self._plan.models[model.id] = self._trace_columns(model, permitted)
-        if not _has_restrictions(permitted):
+        if not has_restrictions(permitted):
             return
         withheld = restrict_model_query(
             model, replace(permitted, values=self._get_permit_values(model)), self._self_test
@@ -354,7 +350,7 @@ class PermitEnforcer:
         with model.read_committed_state():
             relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
             violation, content = (
-                relation.find_violation(with_values) if _has_restrictions(permitted) else None,
+                relation.find_violation(with_values) if has_restrictions(permitted) else None,
                 UNBOUND,
             )
             if not violation:
@@ -397,7 +393,7 @@ class PermitEnforcer:
     def on_build_bypassed(self, model: DbtModel) -> str:
         """Remove disallowed data from a table that a plugin kept or cloned, and return a message about what remains."""
         permitted = self._plan.models.get(model.id)
-        if permitted is None or not _has_restrictions(permitted) or model.get_relation() is None:
+        if permitted is None or not has_restrictions(permitted) or model.get_relation() is None:
             return ""
         with_values = replace(permitted, values=self._plan.values)
         with model.read_committed_state():
@@ -507,10 +503,3 @@ def _describe_misplaced_backups(model: DbtModel, permitted: PermittedOutput) -> 
 
 def _lacks_allowlist(permitted: PermittedOutput) -> bool:
     return permitted.has_allowlist and not permitted.columns
-
-
-def _has_restrictions(permitted: PermittedOutput) -> bool:
-    """Check whether a permit has any restriction that a built dbt model could violate."""
-    return bool(
-        permitted.columns or permitted.obligations or permitted.withheld_keys or needs_pii_scan(permitted)
-    )

@@ -194,7 +194,9 @@ def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
         on_built(DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"]))
         return result
 
-    patch_method(import_module("dbt.task.run").ModelRunner, "_execute_model", build_and_report)
+    run = import_module("dbt.task.run")
+    patch_method(run.ModelRunner, "_execute_model", build_and_report)
+    patch_method(run.MicrobatchBatchRunner, "_execute_model", build_and_report)
 
 
 def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], None]) -> None:

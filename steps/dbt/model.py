@@ -58,6 +58,11 @@ class DbtModel:
         self.traced_columns: set[str] | None = None
         """The case-folded columns that no post-hook has added, if an added one could be a copy of a protected one."""
 
+    @property
+    def context(self) -> dict[str, Any]:
+        """The Jinja context in which dbt builds the model."""
+        return self._context
+
     @functools.cached_property
     def settings(self) -> ModelSettings:
         is_target = self.dialect == "clickhouse" and bool(

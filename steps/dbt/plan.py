@@ -67,11 +67,11 @@ class DbtPlan:
         defined_assets: The names of all dbt assets in the project.
         is_preview: Whether the step runs in a preview, which may read production's relations.
         guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
-        is_under_dagster: Whether Dagster started the command, so that advice about Dagster applies.
         names: The asset names of the models that the step builds or reads, keyed by unique ID.
         lineage: What the node remembers about each model's compiled SQL, keyed by unique ID.
         revision: The number of follow-up decisions under which the step has continued.
         channel: The socket at which a Dagster step accepts requests for follow-up decisions, if there is one.
+        predicted: With `in_audit_mode`, the permit that each model would get, keyed by unique ID.
     """
 
     models: dict[str, PermittedOutput]
@@ -88,11 +88,11 @@ class DbtPlan:
     defined_assets: list[str] = field(default_factory=list[str])
     is_preview: bool = False
     guard: DbtGuard | None = None
-    is_under_dagster: bool = False
     names: dict[str, str] = field(default_factory=dict[str, str])
     lineage: dict[str, ModelLineage] = field(default_factory=dict[str, ModelLineage])
     revision: int = 0
     channel: str = ""
+    predicted: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +118,7 @@ class ModelResult:
         earlier_inputs: The step's inputs of which this dbt command reads another version than the latest.
         exposure: If the model isn't an export but an external exposure reads it, a phrase that says so.
         revision: The plan's revision when dbt started the model.
+        predicted_refusal: In audit mode, why the model would be refused under its predicted permit.
     """
 
     model: str
@@ -140,6 +141,7 @@ class ModelResult:
     earlier_inputs: list[InputSpec] = field(default_factory=list[InputSpec])
     exposure: str = ""
     revision: int = 0
+    predicted_refusal: CodedReason | None = None
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:

@@ -66,6 +66,7 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.dbt.model import DbtModel
+    from comity.steps.dbt.plan import DbtPlan
 
 
 @dataclass(slots=True)
@@ -261,6 +262,23 @@ def require_supported_permit(model: DbtModel, permitted: PermittedOutput) -> Non
             raise build_unwritable_error(NOT_ENFORCEABLE, problem + note)
     if not model.is_listed and needs_restricting_engine(permitted):
         _refuse_if(explain_unrestrictable_model(model.settings, "withholds some of the model's data"))
+
+
+def has_restrictions(permitted: PermittedOutput) -> bool:
+    """Check whether a permit has any restriction that a built dbt model could violate."""
+    return bool(
+        permitted.columns or permitted.obligations or permitted.withheld_keys or needs_pii_scan(permitted)
+    )
+
+
+def require_allowed_digest_setting(plan: DbtPlan, model: DbtModel, permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if a model isn't hashed, unless its permit allows that."""
+    if model.id in plan.without_digest and not permitted.unbound:
+        text = (
+            "The model's table has digest=False, which the policy must allow explicitly. Set"
+            " `unbound = true` in the asset's policy entry."
+        )
+        raise build_unwritable_error("output_not_bound", text)
 
 
 def prepare_warehouse(model: DbtModel, permitted: PermittedOutput, self_test: SelfTest) -> None:

@@ -245,7 +245,7 @@ class DbtModels:
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
         # The bridge also calls this method with no dbt arguments, to find out whether dbt is governed. That command
         # never runs.
-        write_plan(path, replace(self.plan, values=values if command[1:] else None, is_under_dagster=True))
+        write_plan(path, replace(self.plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
     def get_build_result(self, name: str) -> ModelResult | None:
@@ -328,6 +328,19 @@ class DbtModels:
         results = self._results.read_latest()
         problems = {name: results[model].problem for name, model in self.ids.items() if model in results}
         return {name: problem for name, problem in problems.items() if problem is not None}
+
+
+def find_unsupported_model(name: str, subject_column: object, way: str) -> CodedReason | None:
+    """Return the reason why dbt can't build a model under any permit, given the step's execution mode."""
+    if way != "staged":
+        text = (
+            f"{name} must be kept separate from production data (execution mode {way}), which dbt can't do."
+        )
+        return CodedReason("not_kept_apart", {"way": way}, message=text)
+    if subject_column is not None:
+        text = f"{name} declares a subject column, but Comity cannot index a dbt model. Write it with comity.step."
+        return CodedReason("subjects_not_indexed", message=text)
+    return None
 
 
 def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> RelationsResponse:

@@ -19,7 +19,7 @@ from comity.steps.dbt.internals import (
     install_enforcement_hooks,
 )
 from comity.steps.dbt.relation_rules import RelationRules
-from comity.steps.dbt.step_models import DbtModels, fetch_step_relations
+from comity.steps.dbt.step_models import DbtModels, fetch_step_relations, find_unsupported_model
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.lifecycle.errors import StepRefused, WriteRefused, translate_store_errors
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES
@@ -71,14 +71,10 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
 def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:
     """Refuse a permit that dbt can't comply with, and warn about a model that seems to send its data elsewhere."""
     project, node, way = task.project, task.project.get_node(name), step.response.way
-    if way != "staged":
-        text = (
-            f"{name} must be kept separate from production data (execution mode {way}), which dbt can't do."
-        )
-        raise build_refusal(CodedReason("not_kept_apart", {"way": way}, message=text))
-    if get_dbt_subject_column(project.manifest, project.ids[name]) is not None:
-        text = f"{name} declares a subject column, but Comity cannot index a dbt model. Write it with comity.step."
-        raise build_refusal(CodedReason("subjects_not_indexed", message=text))
+    if cause := find_unsupported_model(
+        name, get_dbt_subject_column(project.manifest, project.ids[name]), way
+    ):
+        raise build_refusal(cause)
     reason = suggest_export(
         name, group=project.get_group(name), folder=get_dbt_folder(node), schema=get_dbt_schema(node)
     )

@@ -17,6 +17,7 @@ from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
+from comity.steps.dbt.predicted_refusals import RefusalReporter
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
@@ -119,6 +120,9 @@ class GovernedRun:
         if step.response.in_audit_mode:
             self._models.load_lineage(step.request, self._task.lineage)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
+            RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
+                self._task.project.manifest
+            )
         install_build_observer(partial(record_audit_mode_columns, self._models.plan))
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
@@ -172,7 +176,9 @@ class GovernedRun:
         if step.has_permit:
             if version := record_model(step, self._models, name):
                 self._written[name] = version.actuation
-        elif (result := self._models.get_build_result(name)) and result.returned is not None:
+            return
+        RefusalReporter(step.client, step.request, self._models).report_model(name)
+        if (result := self._models.get_build_result(name)) and result.returned is not None:
             send_audit_column_report(step.client, step.request, result.returned)
 
     def _save_lineage(self, step: StepLifecycle) -> None:

@@ -48,6 +48,7 @@ from comity.node.client.adoption_schemas import AdoptionCandidate, LatestRecord,
 from comity.node.client.column_schemas import ColumnClassesRequest, ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
+from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
 from comity.node.client.stored_data_client import StoredDataClient
@@ -199,7 +200,7 @@ UNBOUNDED = {
 }
 """Every worker may read what policy covers, what partners publish, and the results and old versions of its assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
-OF_STORED_DATA = {"/v1/latest-records", "/v1/adoption-plans", "/v1/relations"}
+OF_STORED_DATA = {"/v1/latest-records", "/v1/adoption-plans", "/v1/relations", "/v1/model-lineage"}
 
 
 async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
@@ -220,6 +221,14 @@ async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
         records = StoredDataClient(NodeClient.from_worker_access(access))
         found = await trio.to_thread.run_sync(records.list_latest_records, names)
         assert found == [LatestRecord(), LatestRecord("outside_of_token")]
+        worker = ModelLineageClient(NodeClient.from_worker_access(access))
+        traced = [ModelLineage(name.asset, []) for name in names]
+        await trio.to_thread.run_sync(worker.save_lineage, traced)
+        await served.house.call_api(
+            lambda its: ModelLineageClient(its).save_lineage([ModelLineage("plain/c", [])])
+        )
+        assets = ["plain/a", "plain/b", "plain/c"]
+        assert await trio.to_thread.run_sync(worker.fetch_lineage, assets) == traced[:1]
         request = RelationsRequest(inputs=names)
         assert len((await served.house.call_api(lambda its: its.find_relations(request))).inputs) == 1
         assert (await trio.to_thread.run_sync(records.find_relations, request)).inputs == []

@@ -1,0 +1,133 @@
+"""Predicts, in audit mode, which dbt models would be refused because of their settings or columns.
+
+The step asks the node for the permits that it would get. After dbt has built a model, the dbt process runs the checks
+of an enforced build on it, and the step reports the refusal to the node. Nothing here raises an error or writes to the
+warehouse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from comity.node.client import (
+    CodedReason,
+    NodeClient,
+    NodeError,
+    PermittedOutput,
+    RefusalRequest,
+    StepRequest,
+)
+from comity.node.sql_tracing.dbt_dialects import ColumnKind
+from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.node.sql_tracing.dbt_support import Operation
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.constraints import require_constraints_met
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plain_sql import PlainSql
+from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.restricting import (
+    has_restrictions,
+    plan_model_restriction,
+    require_allowed_digest_setting,
+    require_supported_permit,
+)
+from comity.steps.dbt.self_test import SelfTest
+from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
+from comity.steps.enforcement.export_checks import require_allowlist
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.tables.formats import UnwritableError
+
+
+class RefusalReporter:
+    """Fetches the permits that a dbt step in audit mode would get, and reports its models' predicted refusals."""
+
+    def __init__(self, client: NodeClient, request: StepRequest, models: DbtModels) -> None:
+        # A step in audit mode doesn't wait for the node.
+        self._client = RetryingClient(client, 0.0)
+        self._request = request
+        self._models = models
+
+    def add_permits_to_plan(self, manifest: Mapping[str, Any]) -> None:
+        """Make dbt check each model against its predicted permit, and report the refusals that are already certain."""
+        try:
+            response = self._client.explain(self._request, in_audit_mode=True)
+        except NodeError:
+            return
+        # A model that would wait, for example for an approval, gets the same restrictions once it may run.
+        outputs = [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
+        by_name = {AssetName.from_id(output.asset).path: output for output in outputs}
+        predicted: dict[str, PermittedOutput] = {}
+        for name in by_name.keys() & self._models.ids.keys():
+            model = self._models.ids[name]
+            predicted[model] = by_name[name]
+            self._send(
+                name, find_unsupported_model(name, get_dbt_subject_column(manifest, model), response.way)
+            )
+        self._models.plan = replace(self._models.plan, predicted=predicted)
+
+    def report_model(self, name: str) -> None:
+        """Report the refusal, if any, that the dbt process has predicted for a built model."""
+        if name in self._models.ids and (result := self._models.get_build_result(name)):
+            self._send(name, result.predicted_refusal)
+
+    def _send(self, name: str, cause: CodedReason | None) -> None:
+        if cause is not None:
+            request = RefusalRequest(
+                self._request.run, self._request.step, [name], cause.message, [cause.code]
+            )
+            with suppress(NodeError):
+                self._client.report_predicted_refusal(request)
+
+
+class _BuiltModel(DbtModel):
+    """A model whose hooks dbt has already run."""
+
+    def run_pre_hooks(self) -> None:
+        pass
+
+
+class _StoredModel(_BuiltModel):
+    """A built model that is described by its table, because its query may need a header or a temporary table."""
+
+    @property
+    def subquery(self) -> str:
+        return f"(select * from {self.stored_rows})"
+
+
+class _SkippedSelfTest(SelfTest):
+    """Assumes that the warehouse passes, because self-tests can cost money and create tables."""
+
+    def find_failure(self, sql: PlainSql, operation: Operation, kind: ColumnKind = "text") -> str:  # noqa: ARG002
+        return ""
+
+
+def predict_refusal(plan: DbtPlan, model: DbtModel) -> CodedReason | None:
+    """Return the reason why the next build of a model would be refused under its predicted permit, if there is one."""
+    permitted = plan.predicted.get(model.id)
+    if permitted is None:
+        return None
+    for model_class in (_BuiltModel, _StoredModel):
+        try:
+            _check_model(plan, model_class(model.adapter, model.node, model.context), permitted)
+        except UnwritableError as exc:
+            return exc.cause
+        except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
+            continue
+        break
+    return None
+
+
+def _check_model(plan: DbtPlan, model: DbtModel, permitted: PermittedOutput) -> None:
+    require_allowed_digest_setting(plan, model, permitted)
+    if permitted.all_columns and not permitted.obligations and permitted.export is None:
+        return
+    with model.read_committed_state():
+        if permitted.export is not None:
+            require_allowlist(permitted, list(model.engine.get_column_types(model.stored_rows)))
+        require_supported_permit(model, permitted)
+        if has_restrictions(permitted):
+            withholding, _ = plan_model_restriction(model, permitted, _SkippedSelfTest())
+            require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
