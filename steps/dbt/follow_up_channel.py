@@ -23,7 +23,7 @@ class FollowUpServer:
     def __init__(self, path: str, handle: Callable[[SourcesByModel], FollowUpResult]) -> None:
         self.path = path
         self._handle = handle
-        self._listener = socket.create_server(path, family=socket.AF_UNIX)  # type: ignore[arg-type]
+        self._listener = socket.create_server(path, family=socket.AF_UNIX)
         threading.Thread(target=self._serve, name="comity-dbt-follow-ups", daemon=True).start()
 
     def close(self) -> None:

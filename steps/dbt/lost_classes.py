@@ -92,11 +92,9 @@ def withhold_derived_columns(
     if model.has_header:
         # The query may depend on its `sql_header`, which dbt runs only together with the query.
         sources = trace_column_sources(model.sql, model.dialect)
-        if (
-            lineage := tracer.describe(model, sources)
-            if sources.complete
-            else tracer.trace_without_result(model)
-        ):
+        # Without the tables' columns, older versions of sqlglot miss the sources in a lateral subquery.
+        is_certain = sources.complete and "lateral" not in model.sql.lower()
+        if lineage := tracer.describe(model, sources) if is_certain else tracer.trace_without_result(model):
             return check(lineage)
         text = (
             "Comity cannot determine the sources of the model's columns, which may have a data class. Move"

@@ -37,10 +37,14 @@ def _read_elementary_variables(manifest: Any) -> dict[str, Any] | None:
         return None
     flags = import_module("dbt.flags").get_flags()
     has_override = any(
-        macro.package_name == manifest.metadata.project_name and macro.name.startswith("materialization_test_")
+        macro.package_name == manifest.metadata.project_name
+        and macro.name.startswith("materialization_test_")
         for macro in manifest.macros.values()
     )
-    if getattr(flags, "require_explicit_package_overrides_for_builtin_materializations", False) and not has_override:
+    if (
+        getattr(flags, "require_explicit_package_overrides_for_builtin_materializations", False)
+        and not has_override
+    ):
         return None
     config = import_module("dbt.adapters.factory").get_adapter_by_type(manifest.metadata.adapter_type).config
     variables = config.vars.to_dict()
