@@ -22,7 +22,7 @@ import command_line
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.protocol.decision_inputs.editions import Edition
-from comity.steps.lifecycle.second_intent import _is_less_restrictive
+from comity.steps.lifecycle.second_intent import is_less_restrictive
 from script_clinic import _CODE, NO_NAMES, read_all_files, run_copy_step, run_source_step
 from study_coalitions import (
     APPROVED,
@@ -209,7 +209,7 @@ def test_second_permit_with_lower_threshold_counts_as_wider():
         terms = [CodedReason("min_count", {"column": "n", "at_least": least})]
         return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
 
-    assert [_is_less_restrictive(permit(least), permit(5)) for least in (5, 2)] == [False, True]
+    assert [is_less_restrictive(permit(least), permit(5)) for least in (5, 2)] == [False, True]
 
 
 def test_why_warns_column_may_have_been_renamed_before_classification(north):

@@ -123,10 +123,10 @@ async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
     report("first")
     report("first")
     assert list_current() == [("refuse", 1)]
-    await trio.sleep(1)
+    autojump_clock.jump(1)
     seen.note(form("plain/a", run="first"))
     assert list_current() == [("refuse", 1)]
-    await trio.sleep(1)
+    autojump_clock.jump(1)
     seen.note(form("plain/a", run="second"))
     assert list_current() == [("execute", 2)]
     report("second")
