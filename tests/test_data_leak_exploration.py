@@ -30,7 +30,8 @@ EPISODES_PER_SEED = 100_000
 PLAIN = parse_values(
     "restriction=drop,second_restriction=none,fault=none,second_fault=none,sealing=off,delivery=none,reader=step,"
     "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic,"
-    "warehouse=duckdb,upstream=none,strategy=append,on_schema_change=ignore,hook=none,hook_time=post,failure=none"
+    "warehouse=duckdb,upstream=none,strategy=append,on_schema_change=ignore,hook=none,hook_time=post,failure=none,"
+    "lineage=visible"
 )
 REGRESSIONS = {
     # Each entry has the values that differ from `PLAIN`, and an operation without which the episode proves nothing.
@@ -80,6 +81,13 @@ DBT_EPISODES = {
     "killed-and-retried": (
         "runner=dbt,store=dbt_incremental,strategy=delete_insert,failure=killed,fault=policy_change",
         "retry succeeded",
+    ),
+    "follow-up-decision": (
+        (
+            "runner=dagster_dbt,store=duckdb_table,upstream=incremental,lineage=hidden,restriction=class_rule,"
+            "second_restriction=opt_out,governed_by=joint,fault=list_change"
+        ),
+        "write succeeded",
     ),
 }
 FIXED_SEEDS = range(20, 24)

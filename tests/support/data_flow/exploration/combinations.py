@@ -73,6 +73,7 @@ DIMENSIONS = {
     "hook": ("none", *HOOKS, *MISTAKES),
     "hook_time": ("pre", "post", "after_commit", "run_end"),
     "failure": ("none", "none", *FAILURES),
+    "lineage": ("visible", "hidden"),
 }
 EXCLUSIONS = (
     # Each entry means that these values of one dimension exist only with those values of another.
@@ -119,6 +120,7 @@ EXCLUSIONS = (
     ("hook", HOOKS, "runner", DBT_RUNNERS),
     ("hook_time", ("pre", "after_commit", "run_end"), "hook", HOOKS),
     ("failure", FAILURES, "runner", DBT_RUNNERS),
+    ("lineage", ("hidden",), "upstream", UPSTREAM_MODELS),
     # A hook can't write to a view, DuckDB has no grants, and only DuckDB runs in the process that a hook kills.
     ("store", ("dbt_view",), "hook", ("none", "grant", "audit_row")),
     ("hook", ("grant",), "warehouse", ("postgresql",)),
@@ -151,6 +153,7 @@ class Combination:
         hook: what the export's dbt hook does. The `MISTAKES` write data that the policy may withhold.
         hook_time: whether that is a pre-hook, a post-hook inside or after the transaction, or an `on-run-end` hook.
         failure: how a dbt build fails before it is retried. `hook_error` and `killed` come after dbt's commit.
+        lineage: whether a macro in the upstream model renames a column, which can require a follow-up decision.
     """
 
     seed: int
@@ -180,6 +183,7 @@ class Combination:
     hook: str
     hook_time: str
     failure: str
+    lineage: str
 
     @property
     def values(self) -> dict[str, str]:

@@ -24,6 +24,7 @@ class Plugin(BasePlugin):
 FAILING_HOOKS = {"hook_error": "SELECT * FROM missing_table", "killed": "SELECT kill_dbt()"}
 MACROS = """
 {% macro generate_schema_name(name, node) %}{{ name }}{% endmacro %}
+{% macro renamed_column() %}, email AS reach{% endmacro %}
 {% macro export_hook() %}{% if execute %}
   {% set table = api.Relation.create(target.database, 'SCHEMA_NAME', 'TABLE_NAME') %}
   {% set columns = adapter.get_columns_in_relation(table) | map(attribute='name') | list %}
@@ -74,7 +75,8 @@ class DbtProject:
             )
             parent = self._format_ref("filtered")
         if "history" in layout.upstream_roles:
-            sql = f"SELECT {columns}, {_format_visit(batch)} FROM {parent}"
+            renamed = "{{ renamed_column() }}" if layout.combination.lineage == "hidden" else ""
+            sql = f"SELECT {columns}, {_format_visit(batch)} {renamed} FROM {parent}"
             files[self._get_path("history")] = f"{self._format_config('incremental')} {sql}"
             parent = f"(SELECT DISTINCT {columns} FROM {self._format_ref('history')}) AS people"
         files[self._get_path(role)] = self._build_export(parent, batch, has_error=has_error)

@@ -67,6 +67,9 @@ def _build_policy(layout: Layout, protection: Protection, restrictions: frozense
         )
         for restriction in sorted(restrictions & upstream):
             entry += _format_setting(layout, protection, restriction) + "\n"
+    if layout.combination.lineage == "hidden":
+        entry += f'[[assets]]\npattern = "*/{layout.get_asset("history")}"\ndata_class = "internal"\n'
+        entry += 'column_classes = { contact = ["email"] }\n'
     return Policy(settings, entry, CLASS_RULE if "class_rule" in restrictions else "")
 
 
