@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Final
 
-from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX, SqlSources
+from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, UNNAMED_PREFIX, SqlSources
 from comity.node.sql_tracing.dbt_gaps import fill_gaps, format_macro_call, replace_unparsable_queries
 from comity.node.sql_tracing.dbt_templates import TemplateReader
 from comity.node.sql_tracing.sources import trace_column_sources
@@ -56,9 +56,11 @@ def _replace_references(code: str) -> str:
 def predict_column_sources(code: str, dialect: str, *, with_tables: bool = False) -> SqlSources:
     """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja.
 
-    A source that is in doubt is left out. The check of the compiled SQL finds a missing source, but nothing removes a
-    class that a column has inherited from a wrong one.
+    If the code has macros, a source that is in doubt is left out, because the check of the compiled SQL finds a missing
+    one. Plain SQL keeps such sources, because that check can be skipped for it, and adoption has none.
     """
+    if not has_generated_sql(code):
+        return _trace_plain_sql(_replace_references(code), dialect, with_tables=with_tables)
     trace = partial(trace_column_sources, dialect=dialect, with_tables=with_tables, omits_doubtful=True)
     sql, is_exact = _approximate_sql(code, dialect)
     sources = trace(sql)
@@ -70,10 +72,17 @@ def predict_column_sources(code: str, dialect: str, *, with_tables: bool = False
     return replace(sources, complete=sources.complete and is_exact)
 
 
+def _trace_plain_sql(sql: str, dialect: str, *, with_tables: bool) -> SqlSources:
+    sources = trace_column_sources(sql, dialect, with_tables=with_tables)
+    if sources.is_parsed:
+        return sources
+    # The database may accept SQL that sqlglot can't parse. In that case, any word could be a column name.
+    words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
+    return SqlSources([(word, frozenset({ALL_COLUMNS})) for word in words], complete=False)
+
+
 def _approximate_sql(code: str, dialect: str) -> tuple[str, bool]:
     """Return a model's code as SQL with placeholders, and whether no part of the code was left out."""
-    if "{" not in code:
-        return code, True
     reader = TemplateReader(dialect)
     try:
         sql, has_dropped = fill_gaps(reader.read(code))

@@ -65,7 +65,11 @@ def withhold_derived_columns(
             would omit that class.
         `UnwritableError`: if the sources can't be determined, or an allowlist has a column that is derived from PII.
     """
-    if permitted.classed and not permitted.columns and model.may_hide_renamed_columns:
+    if (
+        permitted.classed
+        and not permitted.columns
+        and (tracer.is_remembered(model) or model.may_hide_renamed_columns)
+    ):
         # A source has no record, so its columns get their classes from the names that the policy lists for this model.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):

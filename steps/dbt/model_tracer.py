@@ -107,6 +107,10 @@ class ModelTracer:
         # The names depend on the permit, so the next build has to trace the model again.
         return ModelLineage(model.id, columns)
 
+    def is_remembered(self, model: DbtModel) -> bool:
+        """Check whether the intent declares an earlier build's lineage, which may be outdated, for a model."""
+        return model.id in self._plan.lineage
+
     def remember(self, model: DbtModel, lineage: ModelLineage) -> None:
         if lineage is not self._plan.lineage.get(model.id):
             self._results.append_lineage(replace(lineage, asset=model.id))

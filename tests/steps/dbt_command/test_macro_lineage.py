@@ -201,3 +201,11 @@ def test_model_that_cannot_be_traced_inherits_the_classes_of_its_inputs(shop):
     shop.dbt("build", "-s", "+opaque", "+other").expect(0)
     assert list_personal(shop, "opaque", "contact") == ["contact"]
     assert list_personal(shop, "other", "id") == []
+
+
+def test_ambiguous_plain_sql_keeps_the_class_of_an_unrecorded_table(shop):
+    prepare(shop, policy=build_policy_toml({"*/**": 'internal\ncolumn_classes = { personal = ["email"] }'}))
+    shop.query("create table people as select 1 as id, 'a@example.org' as email")
+    shop.write(turned="unpivot (select id, email from people) on email into name kind value detail")
+    shop.dbt("run", "-s", "turned").expect(0)
+    assert list_personal(shop, "turned", "detail") == ["detail"]
