@@ -5,12 +5,12 @@ This covers exports whose function returns no table, dbt models, and steps in au
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
 from types import NoneType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
@@ -163,10 +163,8 @@ class AuditModeStep:
             exports = (build_audit_mode_export(self.response, name) for name in self._dbt.ids)
             self._dbt.set_audit_plan(filter(None, exports))
             self._dbt.fetch_lineage(self.client, self.request)
-            manifest = next(
-                filter(None, (get_dbt_manifest(get_asset_metadata(context, key)) for key in keys)), None
-            )
-            RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(
-                manifest or {"nodes": {}}
-            )
+            manifest: Mapping[str, Any] = {"nodes": {}}
+            for key in keys:
+                manifest = get_dbt_manifest(get_asset_metadata(context, key)) or manifest
+            RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(manifest)
         return self._dbt

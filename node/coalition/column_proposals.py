@@ -84,7 +84,9 @@ def propose_column_decisions(
     classified = {name.casefold() for name in personal}
     personal_by_name = detect_personal_columns(asset, [shape.name for shape in shapes])
     # The prefix of a column such as `mentor_email` denotes a person, so `mentor_id` is that person's ID.
-    person_ids = {re.sub("(e_?mail|phone|(first|last)_?name).*", "id", name.casefold()) for name in personal_by_name}
+    person_ids = {
+        re.sub("(e_?mail|phone|(first|last)_?name).*", "id", name.casefold()) for name in personal_by_name
+    }
     for shape in shapes:
         if shape.name.casefold() in person_ids - {"id"} and shape.name.casefold().endswith("id"):
             personal_by_name.setdefault(shape.name, "a person's ID")

@@ -29,7 +29,12 @@ from comity.node.client.export_detection import ProjectAsset, find_remote_io_man
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
-from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns, is_ambiguous_name, is_person_table
+from comity.node.coalition.personal_column_names import (
+    COMMON_PERSONAL_NAMES,
+    detect_personal_columns,
+    is_ambiguous_name,
+    is_person_table,
+)
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.coalition.source_classes import (
     format_class_lists,
@@ -277,7 +282,11 @@ class AssetProposal:
         comments = "".join(f"# {_sanitize_comment(line)}\n" for line in self._iter_comments())
         names = self.list_entry_personal_columns(listed_keys)
         classes_line = f"column_classes = {{ personal = [{', '.join(map(quote_toml_string, names))}] }}\n"
-        return comments + _format_basic_entry(self.table.asset, self.data_class) + (classes_line if names else "")
+        return (
+            comments
+            + _format_basic_entry(self.table.asset, self.data_class)
+            + (classes_line if names else "")
+        )
 
     def _iter_comments(self) -> Iterator[str]:
         if self.export_reason:
@@ -383,7 +392,9 @@ def _assign_local_names(proposals: Sequence[AssetProposal]) -> Iterator[AssetPro
     it. That asset may select `*`, so it gets every ambiguous name that the project mentions.
     """
     written = {proposal.table.asset for proposal in proposals}
-    mentioned = set[str]().union(*(proposal.table.columns or proposal.table.mentioned for proposal in proposals))
+    mentioned = set[str]().union(
+        *(proposal.table.columns or proposal.table.mentioned for proposal in proposals)
+    )
     # Column classes are case-insensitive.
     ambiguous = {name.lower() for name in mentioned if is_ambiguous_name(name)}
     for proposal in proposals:
@@ -395,7 +406,11 @@ def _assign_local_names(proposals: Sequence[AssetProposal]) -> Iterator[AssetPro
         if any(map(is_person_table, sources)):
             names |= ambiguous.difference(map(str.lower, names))
         # Without column lineage, an open policy relies on the names that it lists for all exports.
-        yield replace(proposal, local_names=tuple(sorted(names))) if proposal.is_closed or table.traced else proposal
+        yield (
+            replace(proposal, local_names=tuple(sorted(names)))
+            if proposal.is_closed or table.traced
+            else proposal
+        )
 
 
 def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
@@ -515,7 +530,9 @@ def generate_policy_files(
     proposals = [AssetProposal.from_asset(table, remote_managers, is_closed=is_closed) for table in tables]
     proposals = list(_assign_local_names(proposals))
     proposals = _trace_to_exports(list(_mark_upload_steps(proposals)) if is_closed else proposals)
-    notable = [p for p in proposals if p.personal or p.local_names or p.export_reason or p.possible_export_reason]
+    notable = [
+        p for p in proposals if p.personal or p.local_names or p.export_reason or p.possible_export_reason
+    ]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE, format_class_rules(source_classes or ())]
     if any(table.external_effect for table in tables):

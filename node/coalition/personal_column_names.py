@@ -135,7 +135,9 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
     """
     words = {column: _split_into_words(column) for column in columns}
     kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
-    indicators = [" ".join(words[column]) for column, kind in kinds.items() if kind in _PERSON_TABLE_INDICATORS]
+    indicators = [
+        " ".join(words[column]) for column, kind in kinds.items() if kind in _PERSON_TABLE_INDICATORS
+    ]
     patterns = dict(_PERSON_TABLE_PATTERNS)
     if not is_person_table(table):
         if not indicators:

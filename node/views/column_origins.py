@@ -224,7 +224,9 @@ def _iter_input_tables(core: CoalitionCore, table: _Table) -> Iterator[_Table]:
             heads = [head.actuation for head in list_effective_heads(core, parent.group.asset)[-1:]]
             latest = next((r.body for r in core.record_set.get_all(heads, MaterializationRecord)), None)
             found = find_permitted_partition(latest, core.record_set.get) if latest else None
-            yield _Table(parent, table.intent, table.permit, latest if found and found.permit == table.permit else None)
+            yield _Table(
+                parent, table.intent, table.permit, latest if found and found.permit == table.permit else None
+            )
 
 
 def _find_origin_paths(
@@ -253,14 +255,23 @@ def _find_origin_paths(
             for source in sorted(_find_source_names(group, [name])):
                 upstream.setdefault(source, path)
                 if by_name and not group.parents and not group.collect_input_ids():
-                    step: InheritanceStep = {"asset": "", "column": unescape_column_name(source), "is_absent": False}
+                    step: InheritanceStep = {
+                        "asset": "",
+                        "column": unescape_column_name(source),
+                        "is_absent": False,
+                    }
                     labels = _get_pattern_labels(governance, group.asset, source)
                     origins |= dict.fromkeys(labels - origins.keys(), (*path, step))
         for parent in islice(_iter_input_tables(core, table), VERSIONS_MAX):
             allows_absent = by_name and parent.permit == table.permit
             extended = _extend_paths(governance, parent, upstream, allows_absent=allows_absent)
             version = parent.version
-            key = (parent.output.group.asset, version.partition if version else "", parent.permit.intent, frozenset(extended))
+            key = (
+                parent.output.group.asset,
+                version.partition if version else "",
+                parent.permit.intent,
+                frozenset(extended),
+            )
             if extended and key not in seen:
                 seen.add(key)
                 queue.append((parent, extended))
@@ -279,5 +290,8 @@ def _extend_paths(
         is_absent = bool(columns) and name not in columns
         if not is_absent or (allows_absent and get_recorded_labels(governance, table.output, name)):
             asset = table.output.group.asset
-            extended[name] = (*path, {"asset": asset, "column": unescape_column_name(name), "is_absent": is_absent})
+            extended[name] = (
+                *path,
+                {"asset": asset, "column": unescape_column_name(name), "is_absent": is_absent},
+            )
     return extended

@@ -6,7 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels, unpack_column_classes
+from comity.attestation.evaluation.inherited_classes import (
+    ALL_COLUMNS_KEY,
+    get_column_labels,
+    unpack_column_classes,
+)
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.access_checks.list_losses import find_opt_out_lists
 from comity.node.client.export_responses import ColumnState, ExportColumn, ExportsResponse, ExportState
@@ -227,7 +231,11 @@ def _iter_export_columns(
 ) -> Iterator[ExportColumn]:
     tables = {asset: _load_input_table(core, asset) for asset in note.inputs}
     inputs = [table for table in tables.values() if table is not None]
-    unlisted = [format_local_asset_name(core, asset) for asset, table in tables.items() if not (table and table.columns)]
+    unlisted = [
+        format_local_asset_name(core, asset)
+        for asset, table in tables.items()
+        if not (table and table.columns)
+    ]
     lines = [get_export_settings(export) for export in governance.list_exports(note.asset)]
     # An opt-out list has the same ID column as the export, but contributes no values to it.
     opt_out_lists = {format_local_asset_name(core, asset) for asset in find_opt_out_lists(core)}
@@ -239,7 +247,12 @@ def _iter_export_columns(
         origins = [fold_case(escape_column_name(source)) for source in note.sources.get(name) or [name]]
         if not any(origin in table.columns for table in inputs for origin in origins):
             origins.append(fold_case(spelled))
-        sources = [(table, origin) for table in inputs for origin in dict.fromkeys(origins) if origin in table.columns]
+        sources = [
+            (table, origin)
+            for table in inputs
+            for origin in dict.fromkeys(origins)
+            if origin in table.columns
+        ]
         is_personal = any(origin in table.personal for table, origin in sources)
         is_personal |= any(label[0] == PERSONAL for label in labels[spelled])
         is_personal |= name in note.personal or name in predicted_personal

@@ -142,7 +142,9 @@ class RetryingClient(AttestingClient):
             if self._unclassified_count > UNCLASSIFIED_WARNINGS_MAX + 1:
                 return
             if self._unclassified_count > UNCLASSIFIED_WARNINGS_MAX:
-                text = f"More of this step's assets are unclassified. To list them all, run `{REVIEW_COMMAND}`."
+                text = (
+                    f"More of this step's assets are unclassified. To list them all, run `{REVIEW_COMMAND}`."
+                )
         (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
     @contextmanager

@@ -475,7 +475,9 @@ def _print_class_origins(out: Console, explanation: WhyResponse, origins: Sequen
     for origin in sorted(origins, key=lambda origin: (origin["data_class"], len(origin.get("path", ())))):
         path = origin.get("path", [])
         if any(
-            other["data_class"] == origin["data_class"] and path and other.get("path", [])[:-1][: len(path)] == path
+            other["data_class"] == origin["data_class"]
+            and path
+            and other.get("path", [])[:-1][: len(path)] == path
             for other in origins
         ):
             # A longer path passes through this origin.
@@ -491,8 +493,14 @@ def _print_class_origins(out: Console, explanation: WhyResponse, origins: Sequen
             continue
         for step in path:
             column = quote_if_needed(step["column"])
-            name = f"{escape_invisible(step['asset'])}.{column}" if step["asset"] else f"{column} in a source table"
-            note = " (not a column there, but the step passes classes on by name)" if step["is_absent"] else ""
+            name = (
+                f"{escape_invisible(step['asset'])}.{column}"
+                if step["asset"]
+                else f"{column} in a source table"
+            )
+            note = (
+                " (not a column there, but the step passes classes on by name)" if step["is_absent"] else ""
+            )
             out.print(f"    from {name}{note}")
     for name, count in counts.items():
         if count > _CLASS_ORIGINS_MAX:

@@ -544,7 +544,9 @@ def _print_column_groups(out: Console, columns: list[_UndecidedColumn]) -> None:
     """Print a wide export's columns, grouped by suggestion and by the input that has columns with the same names."""
     groups = defaultdict[tuple[str, str, str], list[str]](list)
     for column in columns:
-        matches = [re.fullmatch(rf"(.+)\.{re.escape(column.name)}( \(.*\))?", name) for name in column.sources]
+        matches = [
+            re.fullmatch(rf"(.+)\.{re.escape(column.name)}( \(.*\))?", name) for name in column.sources
+        ]
         if all(matches):
             inputs = [match.expand(r"\1\2") for match in matches if match]
             groups[column.decision, column.reason, format_truncated_list(inputs)].append(column.name)

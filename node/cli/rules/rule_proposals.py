@@ -255,13 +255,16 @@ def _print_proposal_table(out: Console, proposals: list[dict[str, Any]], policy:
     """Print the assets to review. If there are many, print only those that may be exports."""
     listed = [row for row in proposals if row["leaves"] or len(proposals) <= _TABLE_ROWS_MAX]
     rows = (
-        (row["asset"], format_truncated_list(list(row["personal"])) or "-", row["leaves"] or "-") for row in listed
+        (row["asset"], format_truncated_list(list(row["personal"])) or "-", row["leaves"] or "-")
+        for row in listed
     )
     if listed:
         out.print("Review these assets, and correct the rules if needed:")
         print_table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
     if omitted := len(proposals) - len(listed):
-        out.print(f"Found possible PII in {format_count(omitted, 'internal asset')}. See their entries in {policy}.")
+        out.print(
+            f"Found possible PII in {format_count(omitted, 'internal asset')}. See their entries in {policy}."
+        )
 
 
 def _print_proposal_summary(

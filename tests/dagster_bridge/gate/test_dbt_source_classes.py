@@ -1,5 +1,7 @@
 """Tests that a class on a dbt source protects renamed columns, and that a run summarizes what the policy misses."""
 
+from operator import methodcaller
+
 import dagster as dg
 import duckdb
 import pytest
@@ -9,6 +11,7 @@ from comity.dagster_bridge import govern
 from comity.dagster_bridge.introspection.dbt_declarations import read_asset_declarations
 from comity.dagster_bridge.projects.dbt_profiles import iter_dbt_targets
 from comity.dagster_bridge.projects.table_discovery import discover_tables
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
 from comity.node.coalition.source_classes import collect_source_classes
@@ -62,8 +65,11 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
             dg.DagsterLogManager, "warning", lambda _, text, *args: warnings.append(text % args)
         )
         await materialize_in_thread(list(defs.assets), resources=defs.resources)
+        for asset, column, expected in (("looped", "icd_z", "health"), ("undeclared", "z_1", "personal")):
+            request = ColumnClassesRequest(asset, [column])
+            found = await node.call_api(methodcaller("find_column_classes", request))
+            assert found.classes == {column: [expected]}
     with duckdb.connect(tmp_path / "study.duckdb") as database:
         assert database.sql("from a_export").columns == ["plan"]
-        assert {("looped",), ("undeclared",)}.isdisjoint(database.sql("show tables").fetchall())
     assert ["one, two" in text for text in warnings if "unclassified" in text] == [True]
     assert ["column plan" in text for text in warnings if "source.study.main.people" in text] == [True]

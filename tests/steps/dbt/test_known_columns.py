@@ -6,12 +6,16 @@ from concurrent.futures import ThreadPoolExecutor
 import duckdb
 import pytest
 
+from comity.node.sql_tracing.columns import TABLE_SEPARATOR
 from comity.steps.dbt.adapters import RemoteEngine
 from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 
 QUERY = "select a.id, b.* from a, b"
-LINEAGE = [("id", {"id"}), ("email", {"email"}), ("ward", {"ward"})]
+LINEAGE = [
+    (name, {f"{table}{TABLE_SEPARATOR}{name}"})
+    for table, name in (("a", "id"), ("b", "email"), ("b", "ward"))
+]
 
 
 class SlowWarehouse(RemoteEngine, GenericDbApiEngine):

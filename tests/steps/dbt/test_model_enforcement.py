@@ -113,7 +113,8 @@ class Warehouse:
         )
         plan.models["model.a.a"] = build_permitted_output("north/a", [], [])
         held = PermitEnforcer(plan)
-        held.check_selection(SimpleNamespace(nodes={}), {})
+        graph = {"nodes": {node.unique_id: {}}}
+        held.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
         held._states["model.a.a"].withheld.columns.update(withheld_above.split())
         self.held, self.model = held, DbtModel(adapter, node, context)
         held.on_before_build(self.model)

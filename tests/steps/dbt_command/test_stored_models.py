@@ -89,8 +89,7 @@ def test_why_lists_only_the_inputs_that_have_a_column_as_its_origin(shop):
         return {(origin["asset"].partition("/")[2], origin["column"]) for origin in origins}
 
     shop.dbt("build").expect(0)
-    # The search doesn't follow the other outputs of the same command.
-    assert list_origins() == {("", "")}
+    assert list_origins() == {("customers", "email"), ("joined", "email")}
     shop.dbt("run", "-s", "renamed").expect(0)
     assert list_origins() == {("customers", "email"), ("joined", "email")}
 
