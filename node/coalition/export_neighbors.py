@@ -9,8 +9,12 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-from comity.node.derived_state.export_entries import is_export_entry, is_internal_wildcard, is_retired
-from comity.node.derived_state.exports import is_explicit_export_decision
+from comity.node.derived_state.export_entries import (
+    is_explicit_export_decision,
+    is_export_entry,
+    is_internal_wildcard,
+    is_retired,
+)
 from comity.protocol.bodies.governance import AssetRule
 
 NEIGHBOR_REASON_PREFIX: Final = "it is stored among the exports in "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.policy.releases import is_class_within
+from comity.node.client.export_detection import detect_export
 from comity.node.client.export_schemas import OUTGOING
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.name_escaping import AssetName
@@ -47,3 +48,17 @@ def is_internal_wildcard(entry: AssetRule) -> bool:
         and is_default_entry(entry.pattern, entry.data_class)
         and is_class_within(entry.data_class, "internal")
     )
+
+
+def is_explicit_export_decision(rule: AssetRule) -> bool:
+    """Check whether a policy entry explicitly decides whether its assets are exports.
+
+    This is true for every entry except a wildcard entry that makes assets internal, because such an entry is only a
+    catch-all default. However, even that entry counts as explicit if its pattern looks like the name of an export.
+    """
+    path = AssetName.from_id(rule.pattern).path
+    if rule.export is not None:
+        return True
+    if is_class_within(rule.data_class, OUTGOING):
+        return True
+    return not is_default_entry(rule.pattern, rule.data_class) or bool(detect_export(path))

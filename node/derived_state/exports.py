@@ -23,12 +23,14 @@ from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COM
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.export_entries import has_wildcard, is_default_entry
+from comity.node.derived_state.export_entries import (
+    has_wildcard,
+    is_explicit_export_decision,
+)
 from comity.node.derived_state.returned_columns import list_profiled_columns
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_column_key, filter_listed_columns
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
@@ -115,20 +117,6 @@ def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_ind
         for bundle in bundles
         if (rule := bundle.find_asset_rule(asset)) is not None
     )
-
-
-def is_explicit_export_decision(rule: AssetRule) -> bool:
-    """Check whether a policy entry explicitly decides whether its assets are exports.
-
-    This is true for every entry except a wildcard entry that makes assets internal, because such an entry is only a
-    catch-all default. However, even that entry counts as explicit if its pattern looks like the name of an export.
-    """
-    path = AssetName.from_id(rule.pattern).path
-    if rule.export is not None:
-        return True
-    if is_class_within(rule.data_class, OUTGOING):
-        return True
-    return not is_default_entry(rule.pattern, rule.data_class) or bool(detect_export(path))
 
 
 def get_column_allowlist(

@@ -21,10 +21,9 @@ from comity.attestation.state_machines.stricter_policies import (
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import require_governance
-from comity.node.derived_state.export_entries import is_default_entry, is_retired
+from comity.node.derived_state.export_entries import is_default_entry, is_explicit_export_decision, is_retired
 from comity.node.derived_state.exports import (
     get_export_kind,
-    is_explicit_export_decision,
     is_extract_or_pooling_asset,
 )
 from comity.node.derived_state.file_checks import list_classified_columns, list_shared_columns

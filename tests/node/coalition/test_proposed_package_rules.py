@@ -11,8 +11,7 @@ from comity.node.client.export_detection import ProjectAsset, get_dbt_package
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
 from comity.node.coalition.personal_column_names import detect_personal_columns
-from comity.node.derived_state.export_entries import UNREVIEWED, is_export_entry
-from comity.node.derived_state.exports import is_explicit_export_decision
+from comity.node.derived_state.export_entries import UNREVIEWED, is_explicit_export_decision, is_export_entry
 from comity.protocol.bodies.governance import AssetRule
 
 
