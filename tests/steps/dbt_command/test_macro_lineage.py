@@ -82,11 +82,13 @@ def test_hidden_sources_get_follow_up_decisions_only_in_the_first_build(shop):
 
 def test_changed_macro_is_checked_although_the_model_is_remembered(shop):
     prepare(shop)
-    shop.dbt("build").expect(0)
-    shop.write("macros", columns=MACROS.replace("id, contact as handle", "id as handle, contact as alias"))
-    shop.dbt("build").expect(0)
-    assert list_personal(shop, "renamed", "handle", "alias") == ["alias"]
-    assert shop.query("from feed") == [(1,), (2,), (3,)]
+    for handle, alias, personal in (("contact", "id", "handle"), ("id", "contact", "alias")):
+        shop.write(
+            "macros", columns=MACROS.replace("id, contact as handle", f"{handle} as handle, {alias} as alias")
+        )
+        shop.dbt("build").expect(0)
+        assert list_personal(shop, "renamed", "handle", "alias") == [personal]
+        assert shop.query("from feed") == [(1,), (2,), (3,)]
 
 
 @pytest.mark.parametrize("command", [["build"], ["build", "--quiet"]], ids=["streamed", "unreported"])
