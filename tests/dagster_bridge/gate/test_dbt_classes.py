@@ -10,6 +10,7 @@ import pytest
 
 from api_calls import run_solo_node
 from comity.dagster_bridge import govern
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export, Purpose
 from dagster_runs import get_materialization_metadata, materialize_in_thread
 from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
@@ -94,10 +95,11 @@ async def test_personal_names_never_reach_outgoing_dbt_tables(
             database.execute("create table kept as select 'Ada' as text, 3 as days")
         made = await run(FILES)
         said = "".join(capsys.readouterr())
-        assert not {"lost", "kept"} & made.keys()
+        assert {"lost", "kept"} & made.keys() == {"lost"}
+        request = ColumnClassesRequest("lost", ["name_2", "days"])
+        found = await house.call_api(lambda client: client.find_column_classes(request))
+        assert [name for name, classes in found.classes.items() if "personal" in classes] == ["name_2"]
         assert "existing rows contain values in column 'text', which a permit now withholds" in said
-        assert "Column 'name_2' may be derived from column 'name' with the class personal" in said
-        assert "run `dbt compile` so that Dagster's manifest has the expanded SQL" in said
         assert [columns(each) for each in ("unpacked", "united", "looped")] == [["days"], ["beds"], ["days"]]
         assert made["out/united"]["comity/columns_withheld"] == ["label"]
         assert {name for name in made if name.startswith("closed/")} == {"closed/latest", "closed/fields"}
