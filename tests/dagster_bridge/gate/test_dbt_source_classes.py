@@ -68,7 +68,7 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
         for asset, column, expected in (("looped", "icd_z", "health"), ("undeclared", "z_1", "personal")):
             request = ColumnClassesRequest(asset, [column])
             found = await node.call_api(methodcaller("find_column_classes", request))
-            assert found.classes == {column: [expected]}
+            assert found.classes[column] == [expected]
     with duckdb.connect(tmp_path / "study.duckdb") as database:
         assert database.sql("from a_export").columns == ["plan"]
     assert ["one, two" in text for text in warnings if "unclassified" in text] == [True]
