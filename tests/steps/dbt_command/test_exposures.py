@@ -1,12 +1,14 @@
 """Tests that an external exposure is reported even if it was added after the policy was written."""
 
 import json
+import time
 
 import pytest
 
 from command_line import run_comity
 from dbt_shop import MASKED, select
 from study_coalitions import build_policy_toml
+from waiting import PollTimer
 
 CLOSED = 'closed = ["outgoing"]\n'
 RULES = '@id("all") permit(principal, action, resource);'
@@ -46,6 +48,11 @@ def test_build_and_review_report_an_exposure_until_it_is_removed(shop, is_closed
         assert build_and_list_reports() == (["audience"], ["audience"])
     assert shop.query("from audience") == shop.query("from customers")
     file.unlink()
+    # The node compares the times of a report and of the next version in whole seconds.
+    reported_at = int(time.time())
+    timer = PollTimer(5)
+    while int(time.time()) == reported_at:
+        timer.pause()
     assert build_and_list_reports() == ([], [])
 
 
