@@ -17,6 +17,8 @@ CLASS_TAG: Final = "comity/data_class"
 DBT_ID: Final = "dagster_dbt/unique_id"
 """The metadata key under which `dagster-dbt` stores the ID of an asset's model, seed, snapshot, or source."""
 DBT_MANIFEST: Final = "dagster_dbt/manifest"
+_DBT_CLOUD_PROJECT: Final = "dagster_dbt/cloud_project_id"
+"""Marks a model that dbt Cloud builds. Comity never sees its compiled SQL, so only the forecast gives it classes."""
 
 
 def get_schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
@@ -47,9 +49,9 @@ def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
 
 
 def hash_dbt_model_code(metadata: Mapping[str, Any]) -> str:
-    """Return an asset's `OutputSpec.model_code`. It is empty if the definition declares the asset's lineage."""
+    """Return an asset's `OutputSpec.model_code`. It is empty if remembered lineage must not replace the declared one."""
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
-    if manifest is None or DBT_ID not in metadata or COLUMN_LINEAGE in metadata:
+    if manifest is None or DBT_ID not in metadata or metadata.keys() & {COLUMN_LINEAGE, _DBT_CLOUD_PROJECT}:
         return ""
     from comity.node.sql_tracing.dbt_manifest import hash_model_code
 
@@ -76,7 +78,9 @@ def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotati
     if manifest is not None and DBT_ID in metadata:
         from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
 
-        traced = read_dbt_columns(manifest, str(metadata[DBT_ID]))
+        traced = read_dbt_columns(
+            manifest, str(metadata[DBT_ID]), is_checked=_DBT_CLOUD_PROJECT not in metadata
+        )
         inputs = {} if sources else traced.inputs
         for name, data_class in traced.classes.items():
             classes[name].add(data_class)

@@ -53,15 +53,22 @@ def _replace_references(code: str) -> str:
 
 
 @lru_cache(maxsize=CACHED_MODELS_MAX)
-def predict_column_sources(code: str, dialect: str, *, with_tables: bool = False) -> SqlSources:
+def predict_column_sources(
+    code: str, dialect: str, *, with_tables: bool = False, is_checked: bool = True
+) -> SqlSources:
     """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja.
 
     If the code has macros, a source that is in doubt is left out, because the check of the compiled SQL finds a missing
-    one. Plain SQL keeps such sources, because that check can be skipped for it, and adoption has none.
+    one. Plain SQL keeps such sources, because that check can be skipped for it.
+
+    Args:
+        is_checked: Whether the compiled SQL will be checked. If not, doubtful sources are kept.
     """
     if not has_generated_sql(code):
         return _trace_plain_sql(_replace_references(code), dialect, with_tables=with_tables)
-    trace = partial(trace_column_sources, dialect=dialect, with_tables=with_tables, omits_doubtful=True)
+    trace = partial(trace_column_sources, dialect=dialect, with_tables=with_tables, omits_doubtful=is_checked)
+    if not is_checked and (every_branch := trace(replace_jinja(code))).is_parsed:
+        return every_branch
     sql, is_exact = _approximate_sql(code, dialect)
     sources = trace(sql)
     if not sources.is_parsed:

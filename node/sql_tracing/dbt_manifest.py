@@ -204,10 +204,13 @@ class DbtColumns:
         return self.is_checked and self.complete and not self.has_macros
 
 
-def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str, *, with_sources: bool = True) -> DbtColumns:
+def read_dbt_columns(
+    manifest: Mapping[str, Any], unique_id: str, *, with_sources: bool = True, is_checked: bool = True
+) -> DbtColumns:
     """Read the classes and lineage of one table's columns from a dbt manifest.
 
-    The ephemeral models that the table reads are treated as part of its query.
+    The ephemeral models that the table reads are treated as part of its query. `is_checked` is false if dbt builds the
+    table where Comity can't check the compiled SQL.
 
     Raises:
         ConfigError: if a column's `meta.comity` doesn't specify a class.
@@ -244,7 +247,9 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str, *, with_source
         return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
     # The model comes first, followed by the ephemeral models that it reads.
     queries = [
-        predict_column_sources(node.compiled_code or node.raw_code, dialect, with_tables=True)
+        predict_column_sources(
+            node.compiled_code or node.raw_code, dialect, with_tables=True, is_checked=is_checked
+        )
         for node in nodes.values()
         if node.raw_code
     ]
@@ -261,7 +266,12 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str, *, with_source
     )
     is_complete = all(query.complete for query in queries)
     return DbtColumns(
-        classes, compute_transitive_sources(steps), is_complete, has_macros=has_macros, inputs=inputs
+        classes,
+        compute_transitive_sources(steps),
+        is_complete,
+        is_checked,
+        has_macros=has_macros,
+        inputs=inputs,
     )
 
 

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import dagster as dg
@@ -13,6 +14,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import run_solo_node
 from comity.dagster_bridge import govern
+from comity.dagster_bridge.introspection.column_facts import build_column_annotations, hash_dbt_model_code
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.steps.engines.restricting import build_withheld_report
@@ -196,3 +198,22 @@ def test_dagster_checks_model_order_without_recomputing_output_keys(
     assert result.success == is_ordered
     assert is_ordered or "yielded before its dependency" in str(result.failure_data_for_node("dbt_cloud"))
     assert not calls
+
+
+@pytest.mark.parametrize(
+    ("code", "source"),
+    [
+        ("select id {% if var('contact', false) %}, upper(email) as who {% endif %} from p", "email"),
+        ("with a(who) as (select * from p) select who, email, {{ today() }} as day from a", "*"),
+    ],
+)
+def test_model_that_dbt_cloud_builds_keeps_doubtful_sources(code: str, source: str) -> None:
+    model = {"resource_type": "model", "name": "people", "language": "sql", "raw_code": code}
+    manifest = SimpleNamespace(manifest={"nodes": {"people": model}, "sources": {}})
+    local = {"dagster_dbt/unique_id": "people", "dagster_dbt/manifest": manifest}
+    cloud = local | {"dagster_dbt/cloud_project_id": 7}
+
+    assert not build_column_annotations(local)
+    assert hash_dbt_model_code(local)
+    assert {note.name: note.sources for note in build_column_annotations(cloud)}["who"] == [source]
+    assert not hash_dbt_model_code(cloud)
