@@ -63,6 +63,15 @@ class DbtModel:
         """The Jinja context in which dbt builds the model."""
         return self._context
 
+    def _call_macro(self, name: str, *arguments: object, **keywords: object) -> Any:
+        """Call one of dbt's macros without adding it to the dependencies that packages such as Elementary store."""
+        macros = self.node.depends_on.macros
+        count = len(macros)
+        try:
+            return self._context[name](*arguments, **keywords)
+        finally:
+            del macros[count:]
+
     @functools.cached_property
     def settings(self) -> ModelSettings:
         is_target = self.dialect == "clickhouse" and bool(
@@ -78,7 +87,7 @@ class DbtModel:
         if self.materialized != "incremental":
             return replace(self.settings, reads_itself=self.reads_itself)
         # In DuckDB and PostgreSQL, the first build of an incremental model supports everything that a table does.
-        is_refreshed = bool(self._context["should_full_refresh"]()) or (
+        is_refreshed = bool(self._call_macro("should_full_refresh")) or (
             self.is_local and not self.will_add_to_existing_table()
         )
         # The compiled SQL of a first build doesn't show what later builds will read.
@@ -291,7 +300,7 @@ class DbtModel:
         is_any_table = kind == "table" and not self.is_local
         if relation is None or (relation.type == "view" if is_any_table else relation.type != kind):
             return False
-        return self.materialized == "snapshot" or not self._context["should_full_refresh"]()
+        return self.materialized == "snapshot" or not self._call_macro("should_full_refresh")
 
     @property
     def bookkeeping_columns(self) -> set[str]:
@@ -427,7 +436,7 @@ class DbtModel:
                 else (True,)
             )
             for inside in passes:
-                self._context["run_hooks"](hooks, inside_transaction=inside)
+                self._call_macro("run_hooks", hooks, inside_transaction=inside)
             # Change the list in place, because Databricks reads it from another macro.
             hooks[:] = [hook for hook in hooks if hook["transaction"] not in passes]
             self._forget_column_types()
