@@ -26,7 +26,7 @@ from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.live_tables import LiveTable, get_manifest_relation
 from comity.steps.dbt.relation_rules import describe_other_relation
-from comity.steps.dbt.step_models import fetch_step_relations
+from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.enforcement.existing_data import check_provable_obligations, is_restriction_checked
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError

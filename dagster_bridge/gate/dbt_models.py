@@ -24,7 +24,8 @@ from comity.node.client import (
 )
 from comity.node.os_utils.garbage_collection import tune_gc_for_dbt
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.step_models import DbtModels, format_skip_reason
+from comity.steps.dbt.step_models import DbtModels
+from comity.steps.dbt.step_plan import format_skip_reason
 
 SKIPPED_LOGGED_MAX: Final = 50
 """The maximum number of skipped models to list in the run's log, each with its reason. `comity why` lists them all."""

@@ -9,8 +9,7 @@ from contextlib import suppress
 
 import msgspec
 
-from comity.node.client import CodedReason
-from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel
+from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse
 
 
 class FollowUpServer:
@@ -20,7 +19,7 @@ class FollowUpServer:
         `OSError`: if the socket can't be created, for example because its path is too long.
     """
 
-    def __init__(self, path: str, handle: Callable[[SourcesByModel], FollowUpResult]) -> None:
+    def __init__(self, path: str, handle: Callable[[FollowUpRequest], FollowUpResponse]) -> None:
         self.path = path
         self._handle = handle
         self._listener = socket.create_server(path, family=socket.AF_UNIX)
@@ -38,21 +37,16 @@ class FollowUpServer:
                 with suppress(OSError), connection, connection.makefile("rb") as stream:
                     if not (line := stream.readline()):
                         return
-                    result = self._handle(msgspec.json.decode(line, type=SourcesByModel))
+                    result = self._handle(msgspec.json.decode(line, type=FollowUpRequest))
                     connection.sendall(msgspec.json.encode(result))
 
 
-def request_from_step(path: str, traced: SourcesByModel) -> FollowUpResult:
-    """Send a request and wait for its result. If the step has ended, the result stops the models."""
+def request_from_step(path: str, request: FollowUpRequest) -> FollowUpResponse | None:
+    """Send a request and wait for its response, or return `None` if the step has ended."""
     try:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
             connection.connect(path)
-            connection.sendall(msgspec.json.encode(traced) + b"\n")
-            return msgspec.json.decode(stream.read(), type=FollowUpResult)
+            connection.sendall(msgspec.json.encode(request) + b"\n")
+            return msgspec.json.decode(stream.read(), type=FollowUpResponse)
     except (OSError, msgspec.DecodeError):
-        message = (
-            "The model needs a follow-up decision, but its Dagster step didn't respond. Run the step again."
-        )
-        return FollowUpResult(
-            0, stopped=dict.fromkeys(traced, CodedReason("columns_undeclared", message=message))
-        )
+        return None

@@ -24,23 +24,43 @@ from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import replace_column_sources
+from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
-from comity.steps.lifecycle import permit_requests
-from comity.steps.lifecycle.errors import StepError, StepRefused
-from comity.steps.lifecycle.second_intent import build_second_intent_request, is_less_restrictive
+from comity.steps.engines.lost_classes import split_column_keys
+from comity.steps.lifecycle.errors import StepDeferred, StepError, StepRefused, translate_node_error
+from comity.steps.lifecycle.permit_requests import format_reasons
+from comity.steps.lifecycle.second_intent import (
+    build_second_intent_request,
+    is_less_restrictive,
+    request_second_decision,
+)
 from comity.steps.lifecycle.starts import get_output_slot
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.samples_and_previews import get_output_folder
 
-_RERUN_HINT: Final = "Once that requirement is met, build the remaining models again."
+_RERUN_HINT: Final = (
+    "Once that requirement is met, build the remaining models again, with `comity dbt retry` or in a new Dagster run."
+    " That run may need its own approval."
+)
 
 SourcesByModel = dict[str, list[ColumnAnnotationSpec]]
 
 
 @dataclass(frozen=True, slots=True)
-class FollowUpResult:
-    """What a follow-up decision changes in a `DbtPlan`. Each field is as in that class."""
+class FollowUpRequest:
+    """A dbt process's request for the changes to its plan since `revision`.
+
+    If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
+    """
+
+    revision: int
+    traced: SourcesByModel
+
+
+@dataclass(frozen=True, slots=True)
+class FollowUpResponse:
+    """What follow-up decisions have changed in a `DbtPlan`. Each field is as in that class."""
 
     revision: int
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
@@ -50,13 +70,13 @@ class FollowUpResult:
 
 def request_follow_up(
     step: StepLifecycle, traced: SourcesByModel, started: Collection[str], log: Callable[[str, int], None]
-) -> dict[str, CodedReason]:
-    """Continue a step under a permit that declares the traced sources, and return the causes of the omitted models.
+) -> dict[str, StepError]:
+    """Continue a step under a permit that declares the traced sources, and return the errors of the stopped models.
 
     Models are identified by their asset names. `started` has those that must keep their terms.
 
     Raises:
-        `StepError`: if the step stays under its earlier permit.
+        `StepError`: if the step stays under its earlier permit, and only the traced models must fail.
     """
     unrecorded = step.list_unrecorded_outputs()
     complete = replace(step.request, outputs=[_declare(spec, traced) for spec in step.request.outputs])
@@ -66,30 +86,23 @@ def request_follow_up(
         f"The compiled SQL of {names} renames classified columns. Requesting a follow-up decision.",
         logging.INFO,
     )
-
-    def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
-        intent = response.intent[: permit_requests.INTENT_ID_CHARS]
-        log(f"Waiting up to {remaining_s:.0f} s for {needs} (intent {intent}).", logging.WARNING)
-
-    requested_at = step.client.clock()
-    try:
-        response = permit_requests.request_decision(step.client, request, step.wait_max_s, log_wait)
-    except NodeError as exc:
-        raise permit_requests.build_submission_error(step.name, exc) from exc
-    if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
-        waited_s = step.client.clock() - requested_at
-        raise permit_requests.build_not_permitted_error(step.name, response, waited_s, _RERUN_HINT)
+    response = request_second_decision(
+        step.client, request, step.wait_max_s, step.name, _RERUN_HINT, lambda text: log(text, logging.WARNING)
+    )
     permitted = {get_output_slot(output): output for output in response.outputs}
     omitted = _explain_omitted_models(response, unrecorded.keys() - permitted.keys())
     if omitted.keys() >= traced.keys():
-        cause = omitted[min(traced)]
-        raise StepRefused(cause.message, [cause])
+        return {name: omitted[name] for name in traced}
     _require_same_work(step, response, permitted, started)
     # dbt hasn't touched these models' tables under the earlier permit, so their starts leave no gap.
     untouched = {_get_name(slot.asset) for slot in unrecorded}.difference(started, traced)
     step.report_failure([SUPERSEDED], {name: [SUPERSEDED, MODEL_SKIPPED] for name in untouched})
     outputs = [output for output in response.outputs if _get_name(output.asset) not in omitted]
-    step.continue_under(request, response, outputs)
+    try:
+        step.continue_under(request, response, outputs)
+    except StepError as error:
+        # The node has been told that the untouched models are skipped, so the earlier permit must not build them.
+        return dict.fromkeys((*untouched, *traced), error)
     step.request = complete
     return omitted
 
@@ -108,16 +121,21 @@ def _get_name(asset: str) -> str:
 
 def _explain_omitted_models(
     response: StepResponse, slots: Collection[AssetPartitionKey]
-) -> dict[str, CodedReason]:
-    reasons = {output.asset: [*output.causes, *output.needs] for output in response.left_out}
-    omitted: dict[str, CodedReason] = {}
+) -> dict[str, StepError]:
+    left_out = {output.asset: output for output in response.left_out}
+    waiting = {output.asset for output in response.left_waiting}
+    omitted: dict[str, StepError] = {}
     for slot in slots:
-        causes = reasons.get(slot.asset) or response.causes or [CodedReason("output_not_listed")]
+        output = left_out.get(slot.asset)
+        needs = output.needs if output else []
+        causes = (output and output.causes) or needs or response.causes or [CodedReason("output_not_listed")]
         name = _get_name(slot.asset)
-        message = f"The follow-up decision doesn't permit {name}: {permit_requests.format_reasons(causes)}."
-        # `comity policy review` learns of an export's personal columns from this cause.
-        cause = next((cause for cause in causes if cause.code == "personal_kept"), causes[0])
-        omitted[name] = replace(cause, message=message)
+        if slot.asset in waiting:
+            text = f"{name} is waiting for {format_reasons(needs or causes)}. {_RERUN_HINT}"
+            deferral = replace(response, outcome="defer", permit="", intent="", needs=needs)
+            omitted[name] = StepDeferred(text, causes, deferral, is_local=False)
+        else:
+            omitted[name] = StepRefused(f"{name} was refused: {format_reasons(causes)}.", causes)
     return omitted
 
 
@@ -133,9 +151,13 @@ def _require_same_work(
         problem = "The node can't add these sources to the permit. List the columns' classes in the policy."
     elif (response.way, get_output_folder(response)) != (earlier.way, get_output_folder(earlier)):
         problem = "The follow-up decision has another execution mode. Run the build again."
+    elif response.holds_sources and not earlier.holds_sources:
+        problem = "The follow-up decision requires a check of the project's files. Run the build again."
+    elif _have_keys_changed(step, response):
+        problem = "A pseudonym key was rotated during the build. Run the build again."
     for slot, before in step.list_unrecorded_outputs().items():
         name = _get_name(slot.asset)
-        if name in started and (slot not in permitted or is_less_restrictive(before, permitted[slot])):
+        if name in started and (slot not in permitted or _is_stricter(permitted[slot], before)):
             problem = (
                 f"The follow-up decision is stricter for {name}, which has started. Run the build again."
             )
@@ -143,6 +165,36 @@ def _require_same_work(
         raise StepRefused(problem, [CodedReason("columns_undeclared", message=problem)])
 
 
+def _have_keys_changed(step: StepLifecycle, response: StepResponse) -> bool:
+    values = next((output.values for output in step.list_unrecorded_outputs().values()), None)
+    if values is None or not values.keys:
+        return False
+    try:
+        keys = fetch_permit_values(step.client, response.intent).keys
+    except NodeError as exc:
+        raise translate_node_error(StepRefused, "Cannot fetch the pseudonym keys", exc) from exc
+    return any(keys.get(name, key) != key for name, key in values.keys.items())
+
+
+def _is_stricter(output: PermittedOutput, before: PermittedOutput) -> bool:
+    """Check whether a permit withholds more, or classifies a column that the compiled SQL wasn't checked for."""
+    checked = {entry.column_class: entry for entry in before.classed}
+    # With declared columns, `classed` also grows when a parent gets its record, so it can't be compared.
+    for entry in () if output.columns else output.classed:
+        earlier = checked.get(entry.column_class)
+        if earlier is None:
+            return True
+        if not split_column_keys(entry.read + entry.made) <= split_column_keys(earlier.read + earlier.made):
+            return True
+        for asset, keys in earlier.absent.items():
+            classified = split_column_keys(entry.read) - split_column_keys(entry.absent.get(asset, ""))
+            if not classified.isdisjoint(split_column_keys(keys)):
+                return True
+    return is_less_restrictive(before, output)
+
+
 def describe_failure(error: StepError) -> CodedReason:
-    message = f"The model renames a classified column, so it needed a follow-up decision. {error}"
-    return replace(next(iter(error.causes), CodedReason("columns_undeclared")), message=message)
+    # `comity policy review` learns of an export's personal columns from this cause.
+    causes = [cause for cause in error.causes if cause.code == "personal_kept"] or error.causes
+    message = f"A model renames a classified column, so the build needed a follow-up decision. {error}"
+    return replace(next(iter(causes), CodedReason("columns_undeclared")), message=message)

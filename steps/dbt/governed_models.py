@@ -27,7 +27,7 @@ from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
-from comity.steps.dbt.follow_ups import FollowUpResult, SourcesByModel
+from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.lost_classes import (
     LOST_ROWS_CAUSE,
@@ -63,6 +63,10 @@ from comity.steps.tables.formats import UnwritableError, as_sentence
 
 FOLLOW_UPS_MAX: Final = 2
 """The number of follow-up decisions for one model. Its pre-hooks can change what its query reads."""
+_STEP_ENDED: Final = CodedReason(
+    "restriction_not_enforceable",
+    message="The Dagster step that started dbt didn't respond. Run the step again.",
+)
 _PRE_HOOKS_NOTE: Final = (
     "The model's pre-hooks have already run, so any rows that they deleted may now be missing."
 )
@@ -98,11 +102,11 @@ class PermitEnforcer:
     This class implements `ModelEnforcer`. dbt calls it from several threads.
 
     Args:
-        follow_up: Requests a follow-up decision. Without it, a model that needs one is refused.
+        follow_up: Sends a request to the step. Without it, a model that needs a follow-up decision is refused.
     """
 
     def __init__(
-        self, plan: DbtPlan, follow_up: Callable[[SourcesByModel], FollowUpResult] | None = None
+        self, plan: DbtPlan, follow_up: Callable[[FollowUpRequest], FollowUpResponse | None] | None = None
     ) -> None:
         self.excluded_nodes = frozenset(plan.left_out)
         self._plan = plan
@@ -165,27 +169,31 @@ class PermitEnforcer:
             DbtRuntimeError: if the model can't be built under its permit, or if no permit was requested for it.
         """
         while columns := self._prepare_build(model):
-            self._request_follow_up(model.id, columns)
-
-    def _request_follow_up(self, model: str, columns: list[ColumnAnnotationSpec]) -> None:
-        with self._lock:
-            self._undeclared[model] = columns
-            self._states[model].follow_ups += 1
-        with self._follow_up_lock:
             with self._lock:
-                traced = dict(self._undeclared) if model in self._undeclared else {}
-            if traced and self._follow_up is not None:
-                result = self._follow_up(traced)
-                self._plan.models.update(result.models)
-                self._plan.stopped.update(result.stopped)
-                revision = max(result.revision, self._plan.revision)
-                self._plan = replace(self._plan, values=result.values or self._plan.values, revision=revision)
+                self._undeclared[model.id] = columns
+                self._states[model.id].follow_ups += 1
+
+    def _update_plan(self, model: str) -> None:
+        """Request the follow-up decision that a model needs, and apply those that the step's other commands got."""
+        if self._follow_up is None:
+            return
+        with self._lock:
+            traced = dict(self._undeclared) if model in self._undeclared else {}
             for served in traced:
                 del self._undeclared[served]
+        response = self._follow_up(FollowUpRequest(self._plan.revision, traced))
+        if response is None:
+            self._plan.stopped.update(dict.fromkeys((model, *traced), _STEP_ENDED))
+            return
+        self._plan.models.update(response.models)
+        self._plan.stopped.update(response.stopped)
+        values = response.values or self._plan.values
+        self._plan = replace(self._plan, values=values, revision=response.revision)
 
     def _prepare_build(self, model: DbtModel) -> list[ColumnAnnotationSpec]:
         """Restrict a model's query, or return the sources that a follow-up decision has to declare first."""
         with self._follow_up_lock:
+            self._update_plan(model.id)
             problem = self._plan.stopped.get(model.id)
             permitted = self._plan.models.get(model.id)
             revision = self._plan.revision

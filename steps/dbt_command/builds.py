@@ -19,7 +19,8 @@ from comity.steps.dbt.internals import (
     install_enforcement_hooks,
 )
 from comity.steps.dbt.relation_rules import RelationRules
-from comity.steps.dbt.step_models import DbtModels, fetch_step_relations, find_unsupported_model
+from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
+from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.lifecycle.errors import StepRefused, WriteRefused, translate_store_errors
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES

@@ -30,7 +30,7 @@ from comity.steps.dbt_command.decision import (
 )
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement
-from comity.steps.lifecycle.errors import NodeUnavailable, StepError, build_node_access_error
+from comity.steps.lifecycle.errors import NodeUnavailable, StepDeferred, StepError, build_node_access_error
 from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -67,6 +67,10 @@ class GovernedRun:
 
     @property
     def response(self) -> StepResponse | None:
+        """The command's latest decision, which is a follow-up decision if that is still deferred."""
+        for error in reversed(self._models.follow_up_errors.values()):
+            if isinstance(error, StepDeferred) and error.intent:
+                return error.answer
         return self._step.response if self._step else self.error.answer if self.error else None
 
     def begin(self, code: CodeMeasurement, stack: ExitStack) -> None:
@@ -211,7 +215,7 @@ class GovernedRun:
         for name, model in sorted(self._models.ids.items()):
             status = self._statuses.get(name)
             error = (
-                build_refusal(refusals[name])
+                self._models.follow_up_errors.get(name, build_refusal(refusals[name]))
                 if name in refusals
                 else self._stops.get(name, None if status else self.error)
             )

@@ -6,7 +6,7 @@ needs one too if it reads earlier versions of its inputs, because a record can c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -62,6 +62,42 @@ def build_second_intent_request(
     return replace(request, follows=response.intent, column_copies=copies)
 
 
+def request_second_decision(
+    client: RetryingClient,
+    request: StepRequest,
+    wait_max_s: float,
+    step: str,
+    advice: str,
+    notify: Callable[[str], None],
+) -> StepResponse:
+    """Submit a running step's next intent, and wait until the decision lets the step continue.
+
+    Args:
+        step: How messages refer to the step.
+        advice: How to continue if the wait times out.
+        notify: Shows what the step is waiting for.
+
+    Raises:
+        `StepError`: if the step is refused or still deferred, or the request fails.
+    """
+    requested_at = client.clock()
+
+    def show_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
+        intent = response.intent[: permit_requests.INTENT_ID_CHARS]
+        notify(f"Step {step} is waiting up to {remaining_s:.0f} s for {needs} (intent {intent}).")
+
+    try:
+        response = permit_requests.request_decision(client, request, wait_max_s, show_wait)
+    except NodeError as exc:
+        raise permit_requests.build_submission_error(step, exc) from exc
+    if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
+        waited_s = client.clock() - requested_at
+        error = permit_requests.build_not_permitted_error(step, response, waited_s, advice)
+        error.causes += build_column_copy_causes(request.column_copies)
+        raise error
+    return response
+
+
 def request_second_permit(
     client: RetryingClient,
     request: StepRequest,
@@ -81,27 +117,12 @@ def request_second_permit(
     Raises:
         `StepError`: if no such permit is granted. The error lists the copied columns.
     """
-    causes, requested_at = build_column_copy_causes(request.column_copies), client.clock()
+    causes = build_column_copy_causes(request.column_copies)
     finding = permit_requests.format_reasons(causes) if causes else "dbt read earlier versions of its inputs"
     step = f"{request.step} (in which {finding})"
     fix = "Declare the sources of these columns" if causes else "Select those inputs in the same run"
-
-    def warn_waiting(response: StepResponse, needs: str, remaining_s: float) -> None:
-        client.warn(
-            f"Step {step} is waiting up to {remaining_s:.0f} s for {needs} (intent"
-            f" {response.intent[: permit_requests.INTENT_ID_CHARS]})."
-        )
-
-    try:
-        response = permit_requests.request_decision(client, request, wait_max_s, warn_waiting)
-    except NodeError as exc:
-        raise permit_requests.build_submission_error(step, exc) from exc
-    if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
-        error = permit_requests.build_not_permitted_error(
-            step, response, client.clock() - requested_at, _ADVICE if causes else f"{fix}."
-        )
-        error.causes += causes
-        raise error
+    advice = _ADVICE if causes else f"{fix}."
+    response = request_second_decision(client, request, wait_max_s, step, advice, client.warn)
     permitted = {get_output_slot(output): output for output in response.outputs}
     exclusions = [cause for output in response.left_out for cause in output.causes]
     if exclusions:

@@ -20,7 +20,7 @@ import pytest
 from api_calls import run_solo_node
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.node_dir.data_keys import derive_data_key
-from comity.steps.dbt import step_models
+from comity.steps.dbt import step_plan
 from dagster_runs import get_materialization_metadata, materialize_in_thread
 from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
 from masking_samples import INPUT_COLUMNS, build_expected_rows, build_masking_policy, normalize_rows
@@ -56,7 +56,7 @@ models:
 def project(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """The manifest of a project, and a function that connects to its database."""
     use_forked_dbt(monkeypatch)
-    monkeypatch.setattr(step_models, "mkdtemp", partial(tempfile.mkdtemp, dir=tmp_path))
+    monkeypatch.setattr(step_plan, "mkdtemp", partial(tempfile.mkdtemp, dir=tmp_path))
     folder = tmp_path / "study"
     if request.param == "duckdb":
         yield write_project(folder, FILES), lambda: duckdb.connect(folder / "study.duckdb")
