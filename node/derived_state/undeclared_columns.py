@@ -33,7 +33,11 @@ from comity.node.client.step_schemas import ClassifiedColumnKeys, OutputSpec, Pe
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
-from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
+from comity.protocol.decision_inputs.column_classes import (
+    KEY_BYTES,
+    compute_column_key,
+    compute_matching_keys,
+)
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import COLUMNS_MAX
@@ -117,6 +121,7 @@ def annotate_omitted_columns(
             sorted((unescape_column_name(names.get(k, "")), c) for k, c in omitted)
         )
     governance = core.record_set.get_governance()
+    _add_parent_classes(classified_by_asset, outputs, partition_groups)
     groups = {group.asset: group for group in partition_groups if group.columns}
     renamable = {
         name: _find_classes_lost_by_rename(governance, group, classified_by_asset[name])
@@ -131,6 +136,22 @@ def annotate_omitted_columns(
         )
         for output in outputs
     ]
+
+
+def _add_parent_classes(
+    by_asset: dict[str, dict[bytes, str]],
+    outputs: Iterable[PermittedOutput],
+    groups: Sequence[PartitionGroup],
+) -> None:
+    """Add to each output the classes that the permit gives to its parents in the same step."""
+    classed = {output.asset: output.classed for output in outputs}
+    for group in groups:
+        for parent in (groups[index].asset for index in group.parents):
+            by_asset[group.asset] |= by_asset[parent]
+            for entry in classed.get(parent, ()):
+                keys = bytes.fromhex(entry.made)
+                for at in range(0, len(keys), KEY_BYTES):
+                    by_asset[group.asset][keys[at : at + KEY_BYTES]] = entry.column_class
 
 
 def _find_classes_lost_by_rename(
