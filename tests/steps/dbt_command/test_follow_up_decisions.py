@@ -297,7 +297,7 @@ def test_build_under_a_replaced_permit_is_not_recorded(shop):
     assert not is_recorded(shop, "staged")
 
 
-@pytest.mark.parametrize("parent, column", [("customers", "region"), ("staged", "contact")])
+@pytest.mark.parametrize(("parent", "column"), [("customers", "region"), ("staged", "contact")])
 def test_allowlisted_export_cannot_rename_a_personal_column_of_the_same_build(shop, parent, column):
     prepare(shop, policy=build_policy('["region"]', listed='outgoing\nkeep = ["id", "label"]'))
     shop.write("macros", columns=MACROS.replace("email", "region"))
