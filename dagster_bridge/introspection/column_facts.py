@@ -49,7 +49,7 @@ def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
 
 
 def hash_dbt_model_code(metadata: Mapping[str, Any]) -> str:
-    """Return an asset's `OutputSpec.model_code`. It is empty if remembered lineage must not replace the declared one."""
+    """Return an asset's `OutputSpec.model_code`. It is empty if the node must not use remembered lineage."""
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata or metadata.keys() & {COLUMN_LINEAGE, _DBT_CLOUD_PROJECT}:
         return ""

@@ -25,6 +25,7 @@ from comity.dagster_bridge.introspection.asset_facts import (
 from comity.dagster_bridge.introspection.column_facts import (
     DBT_ID,
     build_column_annotations,
+    hash_dbt_model_code,
     is_traced_from_sql,
     may_retain_older_rows,
 )
@@ -172,6 +173,9 @@ class DagsterProject(StoredProject):
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         metadata = self._nodes[name].metadata
         return build_column_annotations(metadata), is_traced_from_sql(metadata)
+
+    def hash_model_code(self, name: str) -> str:
+        return hash_dbt_model_code(self._nodes[name].metadata)
 
     def select_finished_runs(self, runs: set[str]) -> list[str]:
         return [run.run_id for run in find_finished_runs(self.instance, runs)]

@@ -136,6 +136,8 @@ class ProjectGraph:
     """The assets that may contain renamed copies of classified columns, which no SQL or column lineage reveals."""
     changed: list[str] = field(default_factory=list[str])
     """The assets whose data was found to differ from their records."""
+    uncompiled: list[str] = field(default_factory=list[str])
+    """The dbt models downstream of classified columns whose lineage needs compiled SQL that Comity hasn't seen."""
 
 
 @dataclass(frozen=True, slots=True)

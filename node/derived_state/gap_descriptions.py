@@ -61,6 +61,8 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
             f"{rebuild} Include any upstream assets that were in audit mode. In Dagster, you can do so"
             f" by selecting {'*' + name!r}. In dbt, put + before the model's name."
         )
+        if is_adopted(core, version.body):
+            advice += " To adopt all of a project's external assets again, run `comity adopt '*'`."
         if core.read_audit_mode().covers(asset):
             advice = f"First run `comity audit-mode end {quote_for_shell(name)}`. {advice}"
     elif kind == "lost_write":

@@ -14,7 +14,7 @@ from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.node.client.version_responses import AdoptionReport, InspectionReport, SkippedAsset
-from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column, hash_model_code
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.dbt.inspection_messages import TableResponse
@@ -126,6 +126,9 @@ class _StoredDbtProject(StoredProject):
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         columns = self._project.read_columns(name)
         return build_annotations(columns), columns.is_traced
+
+    def hash_model_code(self, name: str) -> str:
+        return hash_model_code(self._project.manifest, self._project.ids[name])
 
     def collect_write_evidence(self, selected: SelectedPartition) -> WriteEvidence:
         return self._project.collect_write_evidence(selected.asset.name)

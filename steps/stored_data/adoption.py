@@ -134,7 +134,8 @@ class _Adoption:
         upstream = add_upstream_classes(project, [selected for selected, _ in stale])
         changed = {selected.asset.name for selected, _ in stale if selected not in self.unchanged}
         untraced = sorted(name for name, traced in upstream.items() if traced.is_untraced)
-        graph = ProjectGraph(project.parents, untraced, sorted(changed)) if stale else ProjectGraph()
+        uncompiled = sorted(name for name, traced in upstream.items() if traced.is_uncompiled)
+        graph = ProjectGraph(project.parents if stale else {}, untraced, sorted(changed), uncompiled)
         plain, filtered = list[SelectedPartition](), list[SelectedPartition]()
         plans = records.plan_adoption([candidate for _, candidate in stale], graph)
         for (selected, _), plan in zip(stale, plans, strict=True):

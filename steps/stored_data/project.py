@@ -206,6 +206,10 @@ class StoredProject(ABC):
         """Return an asset's column annotations, and whether its SQL shows the sources of all of its columns."""
 
     @abstractmethod
+    def hash_model_code(self, name: str) -> str:
+        """Return an asset's `OutputSpec.model_code`, which is empty unless it is a dbt model."""
+
+    @abstractmethod
     def collect_write_evidence(self, selected: SelectedPartition) -> WriteEvidence: ...
 
     @abstractmethod

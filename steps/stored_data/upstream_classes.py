@@ -1,7 +1,8 @@
 """Propagates column classes through a project's asset graph, for data that no governed step wrote.
 
 An adopted version lists no upstream assets, so the voters can't propagate their classes. Its intent instead states the
-classes that its columns would inherit by name, or through dbt's SQL or Dagster's column lineage.
+classes that its columns would inherit by name, or through dbt's SQL or Dagster's column lineage. For a dbt
+model, that includes the lineage that the node remembers from an earlier build.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TypeAlias
 
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.step_schemas import replace_column_sources
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
@@ -23,6 +25,7 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_policy_column_key,
 )
 from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.steps.dbt.remembered_lineage import fetch_model_lineage
 from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, StoredProject
 
 _ClassesByColumn: TypeAlias = defaultdict[str, set[str]]
@@ -38,6 +41,8 @@ class UpstreamClasses:
     """Whether a column may be a copy of a classified upstream column that neither SQL nor column lineage reveals."""
     problem: str
     """Why an intent can't state the inherited classes, or an empty string if it can."""
+    is_uncompiled: bool
+    """Whether only a dbt model's compiled SQL, which the node hasn't seen, would reveal such a copy."""
 
 
 def add_upstream_classes(
@@ -82,8 +87,15 @@ def _trace_upstream_classes(
     """
     passed_on: dict[str, _ClassesByColumn] = {}
     result: dict[str, UpstreamClasses] = {}
-    for key in list_with_ancestors(project, [key for key in columns if project.parents.get(key)]):
+    keys = list_with_ancestors(project, [key for key in columns if project.parents.get(key)])
+    codes = {key: code for key in keys if (code := project.hash_model_code(key))}
+    remembered = fetch_model_lineage(project.client, list(codes))
+    for key in keys:
         annotations, is_traced_from_sql = project.read_column_lineage(key)
+        is_uncompiled = key in codes and not is_traced_from_sql
+        if is_uncompiled and key in remembered and remembered[key].code == codes[key]:
+            annotations = replace_column_sources(annotations, remembered[key].columns, keeps_sources=True)
+            is_uncompiled = False
         known, notes = set(columns.get(key, ())), {note.name: note for note in annotations}
         declared = set(notes)
         parents = [parent for parent in project.parents[key] if parent in passed_on]
@@ -115,7 +127,11 @@ def _trace_upstream_classes(
         explained = {*declared, *found.plain, *found.assigned}
         is_traced = is_traced_from_sql or (bool(known) and known <= explained)
         result[key] = UpstreamClasses(
-            list(notes.values()), has_classified_source, has_classified_source and not is_traced, problem
+            list(notes.values()),
+            has_classified_source,
+            has_classified_source and not is_traced,
+            problem,
+            has_classified_source and is_uncompiled,
         )
     return result
 

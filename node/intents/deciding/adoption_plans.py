@@ -43,12 +43,14 @@ class _Origin:
     classes: frozenset[tuple[CoalitionCore, str]] = frozenset()
     """Asset classes, each with the coalition in which it applies."""
     is_untraced: bool = False
+    is_uncompiled: bool = False
 
     def __or__(self, other: _Origin) -> _Origin:
         return _Origin(
             self.partners | other.partners,
             self.classes | other.classes,
             self.is_untraced or other.is_untraced,
+            self.is_uncompiled or other.is_uncompiled,
         )
 
 
@@ -62,6 +64,7 @@ class AdoptionPlanner:
             for asset, names in graph.parents.items()
         }
         self._untraced = {resolve_asset_id(core, name) for name in graph.untraced}
+        self._uncompiled = {resolve_asset_id(core, name) for name in graph.uncompiled}
         self._changed = {resolve_asset_id(core, name) for name in graph.changed}
         self._passed_on: dict[str, _Origin] = {}
 
@@ -135,6 +138,12 @@ class AdoptionPlanner:
                 f" lists that owner. Only a governed run can record the ownership. {fix}"
             )
         classes = {name for _, name in origin.classes} - (replaced.data_classes if replaced else set[str]())
+        if (origin.is_uncompiled or asset in self._uncompiled) and (export := self._all_exports.get(asset)):
+            return (
+                "A dbt macro may have renamed classified columns on their way to the export"
+                f" {format_local_asset_name(self._core, export)}, and Comity hasn't seen the compiled SQL. {fix}"
+                " Or build the project once in audit mode, and adopt it then."
+            )
         is_untraced = origin.is_untraced or asset in self._untraced
         if (is_untraced or classes) and (export := self._open_exports.get(asset)):
             problem = (
@@ -182,6 +191,7 @@ class AdoptionPlanner:
             inherited.partners | (partners - {""}),
             inherited.classes | {pair for pair in classes if pair[1] not in _STANDARD_CLASSES},
             not is_observed and (inherited.is_untraced or asset in self._untraced),
+            not is_observed and (inherited.is_uncompiled or asset in self._uncompiled),
         )
 
     def _iter_latest_versions(self, asset: str) -> Iterator[ReplacedVersion]:
@@ -205,12 +215,21 @@ class AdoptionPlanner:
     @cached_property
     def _open_exports(self) -> dict[str, str]:
         """For each asset whose columns can reach an export without passing an allowlist, one such export."""
-        cores, kinds = self._core.coalitions.list_active_cores(), defaultdict[str, set[str]](set)
+        return self._find_downstream_exports(stops_at_allowlists=True)
+
+    @cached_property
+    def _all_exports(self) -> dict[str, str]:
+        """For each asset whose columns can reach any export, one such export."""
+        return self._find_downstream_exports(stops_at_allowlists=False)
+
+    def _find_downstream_exports(self, *, stops_at_allowlists: bool) -> dict[str, str]:
+        cores = self._core.coalitions.list_active_cores()
+        kinds = defaultdict[str, set[str]](set)
         for asset in set(self._parents).union(*self._parents.values()):
             kinds[asset].update(
                 filter(None, (get_export_kind(require_governance(core), asset) for core in cores))
             )
-        closed = {asset for asset, found in kinds.items() if found - {"open", "any"}}
+        closed = {asset for asset, found in kinds.items() if stops_at_allowlists and found - {"open", "any"}}
         pending = [(asset, asset) for asset in sorted(kinds) if kinds[asset]]
         exports: dict[str, str] = {}
         while pending:
