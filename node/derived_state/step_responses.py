@@ -238,7 +238,8 @@ def _build_permit_outputs(
     outputs = add_unclassified_inputs(core, intent.body, permit.claims, outputs)
     outputs = add_node_details_to_exports(core, outputs)
     outputs = add_upstream_allowances(core, intent.body, outputs)
-    return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))
+    crossed = get_crossing_slots(core, intent.id)
+    return annotate_omitted_columns(core, outputs, intent.body.classes, permit.claims, crossed)
 
 
 def _list_deferred_partitions(

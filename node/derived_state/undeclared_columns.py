@@ -32,9 +32,8 @@ from comity.attestation.policy.exports import get_export_settings
 from comity.node.client.step_schemas import ClassifiedColumnKeys, OutputSpec, PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.contradictions import VersionSlot
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
+from comity.protocol.bodies.execution import Claim, Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.decision_inputs.column_classes import (
-    KEY_BYTES,
     compute_column_key,
     compute_matching_keys,
 )
@@ -80,6 +79,7 @@ def annotate_omitted_columns(
     core: CoalitionCore,
     outputs: list[PermittedOutput],
     partition_groups: Sequence[PartitionGroup],
+    claims: Iterable[Claim],
     crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
     """Annotate each permitted output with the classified columns that the step must look for in the output's data.
@@ -121,7 +121,8 @@ def annotate_omitted_columns(
             sorted((unescape_column_name(names.get(k, "")), c) for k, c in omitted)
         )
     governance = core.record_set.get_governance()
-    _add_parent_classes(classified_by_asset, outputs, partition_groups)
+    if governance is not None:
+        _add_parent_classes(governance, classified_by_asset, partition_groups, claims)
     groups = {group.asset: group for group in partition_groups if group.columns}
     renamable = {
         name: _find_classes_lost_by_rename(governance, group, classified_by_asset[name])
@@ -139,19 +140,21 @@ def annotate_omitted_columns(
 
 
 def _add_parent_classes(
+    governance: Governance,
     by_asset: dict[str, dict[bytes, str]],
-    outputs: Iterable[PermittedOutput],
     groups: Sequence[PartitionGroup],
+    claims: Iterable[Claim],
 ) -> None:
     """Add to each output the classes that the permit gives to its parents in the same step."""
-    classed = {output.asset: output.classed for output in outputs}
+    permitted = {
+        claim.index: _index_classes_by_column_key(
+            unpack_column_classes(governance, claim.state.column_classes)
+        )
+        for claim in claims
+    }
     for group in groups:
-        for parent in (groups[index].asset for index in group.parents):
-            by_asset[group.asset] |= by_asset[parent]
-            for entry in classed.get(parent, ()):
-                keys = bytes.fromhex(entry.made)
-                for at in range(0, len(keys), KEY_BYTES):
-                    by_asset[group.asset][keys[at : at + KEY_BYTES]] = entry.column_class
+        for index in group.parents:
+            by_asset[group.asset] |= by_asset[groups[index].asset] | permitted.get(index, {})
 
 
 def _find_classes_lost_by_rename(

@@ -397,7 +397,11 @@ def _build_explain_response(
     return ExplainResponse(
         outcome=outcome,
         outputs=annotate_omitted_columns(
-            core, _predict_permitted_outputs(context, evaluation), context.intent.body.classes, {}
+            core,
+            _predict_permitted_outputs(context, evaluation),
+            context.intent.body.classes,
+            _predict_claims(evaluation),
+            {},
         ),
         causes=[*causes, *limits.causes],
         needs=[*needs, *limits.needs],
@@ -433,8 +437,12 @@ def _build_explain_response(
 def _predict_permitted_outputs(
     context: EvaluationContext, evaluation: Evaluation | EvaluationFault
 ) -> list[PermittedOutput]:
+    return build_outputs_from_claims(context.intent.body, _predict_claims(evaluation), context.governance)
+
+
+def _predict_claims(evaluation: Evaluation | EvaluationFault) -> list[Claim]:
     classes = () if isinstance(evaluation, EvaluationFault) else evaluation.classes
-    claims = [
+    return [
         Claim(
             index=index,
             mode=group_evaluation.outcome.mode,
@@ -446,7 +454,6 @@ def _predict_permitted_outputs(
         for index, group_evaluation in enumerate(classes)
         if group_evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     ]
-    return build_outputs_from_claims(context.intent.body, claims, context.governance)
 
 
 def compute_reachability_limits(

@@ -305,3 +305,15 @@ def test_allowlisted_export_cannot_rename_a_personal_column_of_the_same_build(sh
     shop.write(listed=f"select {{{{ label() }}}} from {{{{ ref('{parent}') }}}}")
     shop.dbt("build", "-s", "+listed").expect(1, listed="error")
     assert ("listed",) not in shop.query("show tables")
+
+
+def test_export_cannot_rename_a_personal_column_of_an_allowlisted_parent(shop):
+    parent = 'outgoing\nkeep = ["id"]\nkeep_personal = ["area"]'
+    prepare(shop, policy=build_policy('["region"]', first=parent, second='outgoing\nkeep = ["id", "label"]'))
+    shop.write("macros", label="{% macro label() %} id, area as label {% endmacro %}")
+    shop.write(
+        first="select id, region as area from {{ ref('customers') }}",
+        second="select {{ label() }} from {{ ref('first') }}",
+    )
+    shop.dbt("build", "-s", "+second").expect(1, first="success", second="error")
+    assert ("second",) not in shop.query("show tables")
