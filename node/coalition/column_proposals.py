@@ -19,6 +19,8 @@ ROWS_MIN: Final = 50
 """The minimum sample size. With fewer values, a repeating label can't be told apart from text that is specific to a
 person.
 """
+_FEW_VALUES_MAX: Final = 30
+"""Above this many distinct values, repetition proves nothing, because people also repeat in a table of orders."""
 _LONG_DIGITS: Final = 7
 """Phone, account, and insurance numbers have at least this many digits."""
 _ACCOUNT_DIGITS: Final = 9
@@ -39,6 +41,7 @@ _NON_PERSON_NOUNS: Final = (
     "app|brand|campaign|category|channel|city|class|color|company|country|county|course|currency|day|department|dept"
     "|device|district|drug|event|group|item|job|language|method|metric|model|month|nation|plan|platform|product"
     "|program|project|region|role|segment|service|shop|site|stage|state|status|store|team|test|type|unit|ward"
+    r"|\borg|organi[sz]ation"
 )
 _TEXT_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
     "a person's name": (
@@ -150,6 +153,16 @@ def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
         return ColumnProposal("withhold", f"it has more than {LABELS_MAX} distinct values")
     if shape.type == "other":
         return ColumnProposal("undecided", "Comity can't inspect its data type")
+    if shape.distinct > _FEW_VALUES_MAX and _is_category_name(shape.name):
+        return ColumnProposal("keep", "its values repeat, and its name suggests a category")
+    return _propose_for_repeated_values(shape)
+
+
+def _propose_for_repeated_values(shape: ColumnShape) -> ColumnProposal:
+    if shape.distinct > _FEW_VALUES_MAX:
+        return ColumnProposal(
+            "undecided", "its values repeat, but there are enough of them to identify people"
+        )
     return ColumnProposal("keep", "it has only a few distinct values")
 
 
@@ -158,11 +171,12 @@ def _is_non_person_label(shape: ColumnShape) -> bool:
 
     An example is a column called `city`.
     """
-    words = " ".join(_WORDS.findall(shape.name)).lower()
-    return (
-        shape.resembles == PERSON_NAMES
-        and re.fullmatch(rf"(.* )?({_NON_PERSON_NOUNS})( ?name)?", words) is not None
-    )
+    return shape.resembles == PERSON_NAMES and _is_category_name(shape.name)
+
+
+def _is_category_name(name: str) -> bool:
+    words = " ".join(_WORDS.findall(name)).lower()
+    return re.fullmatch(rf"(.* )?({_NON_PERSON_NOUNS})( ?name)?", words) is not None
 
 
 def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:
@@ -176,7 +190,7 @@ def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:
         return ColumnProposal("withhold", f"it contains more than {LABELS_MAX} distinct long numbers")
     if shape.digits >= _ACCOUNT_DIGITS:
         return ColumnProposal("withhold", "its values are long enough to be phone or card numbers")
-    return ColumnProposal("keep", "it has only a few distinct values")
+    return _propose_for_repeated_values(shape)
 
 
 def _looks_like_row_number(shape: ColumnShape) -> bool:

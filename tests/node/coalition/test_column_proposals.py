@@ -18,7 +18,10 @@ def decision(name, kind="text", rows=1_000, distinct=20, **more):
     ("shape", "expected"),
     [
         ({}, "keep"),
-        ({"distinct": 200}, "keep"),
+        ({"distinct": 30}, "keep"),
+        ({"distinct": 31}, "undecided"),
+        ({"rows": 300, "distinct": 120}, "undecided"),
+        ({"kind": "whole", "digits": 8, "rows": 300, "distinct": 120}, "undecided"),
         ({"distinct": 201}, "withhold"),
         ({"rows": 50, "distinct": 25}, "keep"),
         ({"rows": 50, "distinct": 26}, "withhold"),
@@ -50,9 +53,24 @@ def test_personal_column_name_withholds_low_cardinality_text(name):
     assert decision(name) == "withhold"
 
 
-@pytest.mark.parametrize("name", ["ward", "product_name", "CountryName", "customer_segment", "email_status"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "ward",
+        "org_name",
+        "OrganizationName",
+        "product_name",
+        "CountryName",
+        "customer_segment",
+        "email_status",
+    ],
+)
 def test_categorical_columns_are_kept(name):
     assert decision(name) == "keep"
+
+
+def test_many_repeated_values_are_kept_if_the_name_is_a_category():
+    assert decision("country", distinct=200) == "keep"
 
 
 def test_id_and_birth_date_names_withhold_integer_and_time_columns():
