@@ -107,6 +107,8 @@ class ColumnOrigin(TypedDict):
     """The asset in which the class was assigned. Empty if the records do not identify it."""
     column: str
     """The column of that asset. Empty if this node cannot trace it."""
+    is_from_policy: NotRequired[bool]
+    """Whether a policy assigns the class, rather than the step's request. Omitted if the class was inherited."""
     path: NotRequired[list[InheritanceStep]]
     """The columns through which the class was inherited, from the nearest input to the origin. Omitted if the class
     wasn't inherited, or if this node cannot trace it.
@@ -191,6 +193,8 @@ class WhyResponse(TypedDict):
     """The asset's partition, or null if none was specified."""
     column: str
     """The asset's column. Empty if none was specified."""
+    full_names: NotRequired[list[str]]
+    """If the node knows nothing about the asset, the known assets whose names end with its name."""
     column_stored: bool | None
     """Whether the latest version's record lists this column, or null if the record lists no columns."""
     actuation: str

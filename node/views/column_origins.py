@@ -78,6 +78,10 @@ def find_column_origins(
             origin["path"] = list(path)
         elif path is not None:
             origin["column"] = unescape_column_name(column)
+            by_policy = _get_listed_labels(governance, asset, column) | _get_pattern_labels(
+                governance, asset, column
+            )
+            origin["is_from_policy"] = (name, asset) in by_policy
         origins.append(origin)
     return origins
 
@@ -154,10 +158,13 @@ def _get_direct_labels(governance: Governance, group: PartitionGroup, column: st
     declared = {
         name for note in group.column_notes if compute_column_key(note.name) == key for name in note.classes
     }
-    listed = {
-        label for label, keys in get_listed_column_classes(governance, group.asset).items() if key in keys
-    }
+    listed = _get_listed_labels(governance, group.asset, column)
     return listed | {(name, group.asset) for name in declared - {PLAIN}}
+
+
+def _get_listed_labels(governance: Governance, asset: str, column: str) -> set[Label]:
+    key = compute_column_key(column)
+    return {label for label, keys in get_listed_column_classes(governance, asset).items() if key in keys}
 
 
 def _get_pattern_labels(governance: Governance, asset: str, column: str) -> set[Label]:

@@ -91,6 +91,7 @@ from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import (
+    AssetName,
     escape_column_name,
     parse_asset_partition,
     unescape_column_name,
@@ -243,7 +244,17 @@ def build_why_response(
             response["relation"] = relation.describe()
         if files is not None and files.has_version_file(newest.body):
             response["share_check"] = get_check_level(core, newest)
-    return _add_stored_data(core, subject, response)
+    return _add_stored_data(core, subject, _add_full_names(core, subject, response))
+
+
+def _add_full_names(core: CoalitionCore, subject: WhySubject, response: WhyResponse) -> WhyResponse:
+    """Add the assets that the user may have meant, because a policy's wildcard also matches an incomplete name."""
+    if subject.is_unmaterialized:
+        assets, _ = _list_known_assets_and_runs(core)
+        name = AssetName.from_id(subject.name).path + (f".{subject.column}" if subject.column else "")
+        if subject.name not in assets and (full_names := _suggest_full_names(core, name, assets)):
+            response["full_names"] = full_names
+    return response
 
 
 def _add_stored_data(core: CoalitionCore, subject: WhySubject, response: WhyResponse) -> WhyResponse:
@@ -594,6 +605,27 @@ def _is_governed(core: CoalitionCore, asset: str) -> bool:
     return governance is not None and governance.is_governed(asset)
 
 
+def _list_known_assets_and_runs(core: CoalitionCore) -> tuple[set[str], set[str]]:
+    stored = list_recent_records(core, ("intent",), SUGGESTION_CANDIDATES_MAX)
+    newest = [intent.body for record in stored if (intent := try_decode_record(record, Intent)) is not None]
+    assets = {group.asset for intent in newest for group in intent.classes}
+    for member in core.record_set.epoch.members.values():
+        for domain in member.namespaces:
+            heads = core.store.list_domain_heads(domain, core.coalition, limit=SUGGESTION_CANDIDATES_MAX)
+            assets |= {head.asset for head in heads}
+    assets.update(row.asset for row in core.store.list_observations() if row.asset)
+    return assets, {intent.run.run for intent in newest}
+
+
+def _suggest_full_names(core: CoalitionCore, name: str, assets: Iterable[str]) -> list[str]:
+    """Complete a name, with any `.COLUMN`, that lacks its asset's prefix, such as a dbt model's custom schema."""
+    path, dot, column = name.partition(".")
+    suffix = f"/{path}"
+    matches = (asset for asset in assets if asset.endswith(suffix) and asset.count("/") > suffix.count("/"))
+    names = sorted(asset.removeprefix(f"{core.identity.member}/") + dot + column for asset in matches)
+    return names[:SUGGESTIONS_MAX]
+
+
 def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedError:
     """Build the `not_found` error for a name, suggesting known runs and assets that have similar names."""
     if _is_run_id(name):
@@ -604,28 +636,16 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
         if core.read_audit_mode().patterns:
             hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
         return RequestRefusedError("not_found", f"This node has no intents for run {name}.", 404, hint)
-    stored = list_recent_records(core, ("intent",), SUGGESTION_CANDIDATES_MAX)
-    newest = [intent.body for record in stored if (intent := try_decode_record(record, Intent)) is not None]
-    assets = {group.asset for intent in newest for group in intent.classes}
-    for member in core.record_set.epoch.members.values():
-        for domain in member.namespaces:
-            heads = core.store.list_domain_heads(domain, core.coalition, limit=SUGGESTION_CANDIDATES_MAX)
-            assets |= {head.asset for head in heads}
+    assets, runs = _list_known_assets_and_runs(core)
     own_prefix = f"{core.identity.member}/"
     names = (
         {asset.removeprefix(own_prefix) for asset in assets}
         | assets
         | set(list_partner_assets_in_policy(core))
     )
-    names |= {intent.run.run for intent in newest}
-    # A dbt model's asset name starts with its custom schema.
-    suffix = "/" + parse_asset_partition(name)[0].partition(".")[0]
-    if prefixed := sorted(
-        asset.removeprefix(own_prefix)
-        for asset in assets
-        if asset.endswith(suffix) and asset.count("/") > suffix.count("/")
-    ):
-        hint = f"Use the asset's full name: {', '.join(prefixed[:SUGGESTIONS_MAX])}"
+    names |= runs
+    if full_names := _suggest_full_names(core, parse_asset_partition(name)[0], assets):
+        hint = f"Use the asset's full name: {', '.join(full_names)}"
         return RequestRefusedError(
             "not_found", f"This node has no run, asset, or ID named {name!r:.120}.", 404, hint
         )

@@ -416,6 +416,9 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
         for cause in explanation.get("barred", ()):
             out.print(f"  steps cannot read this version, because {cause['message']} [{cause['code']}]")
     _print_invalid_version(out, explanation)
+    if full_names := explanation.get("full_names"):
+        out.print(f"  Did you mean {escape_invisible(' or '.join(full_names))}?")
+        return
     if explanation["actuation"] or explanation["wrong"] is not None or explanation["observed"]:
         return
     if not explanation["governed"] and explanation["intents"]:
@@ -469,6 +472,18 @@ def _print_column_details(out: Console, explanation: WhyResponse, request: Expla
         _print_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
 
 
+def _describe_class_origin(origin: ColumnOrigin, asset: str) -> str:
+    if origin.get("is_from_policy"):
+        return "assigned by the policy"
+    if "is_from_policy" in origin:
+        # The signed request doesn't tell these apart.
+        return "either declared in the asset's definition or carried over with the rows of an earlier version"
+    if origin["asset"] == asset and not origin["column"]:
+        return "inherited from a source column that the policy classifies by name"
+    source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
+    return f"inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
+
+
 def _print_class_origins(out: Console, explanation: WhyResponse, origins: Sequence[ColumnOrigin]) -> None:
     """Print the nearest places where each of a column's classes was assigned, and the paths from there."""
     counts = Counter[str]()
@@ -485,9 +500,7 @@ def _print_class_origins(out: Console, explanation: WhyResponse, origins: Sequen
         counts[origin["data_class"]] += 1
         if counts[origin["data_class"]] > _CLASS_ORIGINS_MAX:
             continue
-        source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
-        inheritance = f"inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
-        place = "assigned in this asset" if origin["asset"] == explanation["name"] else inheritance
+        place = _describe_class_origin(origin, explanation["name"])
         out.print(f"  The column has the class {origin['data_class']}, {place}.")
         if len(path) == 1 and origin["column"]:
             continue

@@ -9,6 +9,7 @@ import trio
 
 from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
 from comity.attestation.policy.lint import PolicyNames, lint_rules
+from comity.node.client import ColumnAnnotationSpec, OutputSpec
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import run_comity
 from in_process_nodes import InProcessNode
@@ -72,3 +73,26 @@ async def test_older_intent_is_found_despite_newer_intents(place: Path) -> None:
         for number, answer in enumerate(asked):
             for what in (f"a{number}", f"a{number}.days", f"the-{number}-th"):
                 assert f"Intent {answer.intent[:16]}" in await why(house, what)
+
+
+@pytest.mark.slow
+async def test_name_without_its_prefix_suggests_the_known_asset(place: Path) -> None:
+    async with run_solo_node(place, policy=POLICY) as house:
+        await submit_step(house, build_step_request("hd/users", purpose="care"))
+        assert "Did you mean hd/users?" in await why(house, "users")
+        assert "Did you mean hd/users.tier?" in await why(house, "users.tier")
+        assert "Did you mean" not in await why(house, "sers")
+
+
+@pytest.mark.slow
+async def test_only_a_class_from_the_policy_is_called_assigned(place: Path) -> None:
+    entry = AssetRule("*/users", "internal", column_classes=(ColumnClass("*name", "personal"),))
+    policy = build_policy_body(RULES, assets=(entry, *ASSETS), purposes=(Purpose("care"),))
+    notes = [ColumnAnnotationSpec("label", sources=["last_name"]), ColumnAnnotationSpec("tier", ["personal"])]
+    output = OutputSpec("users", columns=["last_name", "label", "tier"], column_notes=notes)
+    request = build_step_request("users", purpose="care", outputs=[output])
+    async with run_solo_node(place, policy=policy) as house:
+        await materialize_output(house, await submit_step(house, request), b"users")
+        assert "personal, assigned by the policy" in await why(house, "users.last_name")
+        assert "personal, inherited from a source column" in await why(house, "users.label")
+        assert "personal, either declared in" in await why(house, "users.tier")
