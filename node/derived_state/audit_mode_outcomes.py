@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
+from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, unpack_column_classes
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import ObservationRow
+from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import decode, encode
 from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 ALIVE: Final = "alive"
 GAP: Final = "gap"
@@ -102,3 +106,16 @@ def get_predicted_governance_state(core: CoalitionCore, asset: str) -> Governanc
                 with contextlib.suppress(DecodeError):
                     return decode(state, GovernanceState, BODY_BYTES_MAX)
     return None
+
+
+def predict_personal_columns(core: CoalitionCore, asset: str, columns: Iterable[str]) -> set[str]:
+    """Return the names in `columns` that would have the class `personal` in an asset that is in audit mode."""
+    governance = core.record_set.get_governance()
+    state = get_predicted_governance_state(core, asset)
+    if governance is None or state is None:
+        return set()
+    classified = unpack_column_classes(governance, state.column_classes)
+    keys = set[bytes]().union(*(keys for label, keys in classified.items() if label[0] == PERSONAL))
+    return {
+        name for name in columns if keys & {ALL_COLUMNS_KEY, *compute_matching_keys(escape_column_name(name))}
+    }

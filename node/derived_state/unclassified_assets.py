@@ -14,6 +14,7 @@ from comity.node.client.export_schemas import UNCLASSIFIED_MARKER, ReturnedColum
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.audit_mode_outcomes import predict_personal_columns
 from comity.node.derived_state.export_entries import is_internal_wildcard
 from comity.node.derived_state.exports import has_closed_policy, is_extract_or_pooling_asset
 from comity.node.derived_state.returned_columns import find_returned_columns
@@ -68,7 +69,7 @@ def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[Materiali
 
 
 def find_reported_personal_columns(core: CoalitionCore, returned_columns: ReturnedColumns) -> list[str]:
-    """Return the columns reported by a step in audit mode whose names or values indicate personal data."""
+    """Return the columns reported by a step in audit mode whose names, values, or sources indicate personal data."""
     personal = {escape_column_name(profile.name) for profile in returned_columns.shapes if profile.contact}
     for coalition in core.coalitions.list_active_cores():
         if (governance := coalition.record_set.get_governance()) is not None:
@@ -76,6 +77,8 @@ def find_reported_personal_columns(core: CoalitionCore, returned_columns: Return
                 governance, (), map(escape_column_name, returned_columns.columns), returned_columns.asset
             )
             personal.update(name for name in labels if any(label[0] == PERSONAL for label in labels[name]))
+        inherited = predict_personal_columns(coalition, returned_columns.asset, returned_columns.columns)
+        personal.update(map(escape_column_name, inherited))
     return [name for name in returned_columns.columns if escape_column_name(name) in personal]
 
 

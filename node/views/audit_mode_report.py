@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+import msgspec
+
 from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
@@ -78,7 +80,7 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
         )
     except ConfigError as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
-    rows = core.store.list_observations()
+    rows = [_refuse_returned_personal_columns(core, row) for row in core.store.list_observations()]
     latest_reasons = _collect_latest_reasons(core, rows)
     matching = [
         row
@@ -107,6 +109,25 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
         ],
         "left_open": list(_iter_classification_gaps(core, sorted(assets), latest_reasons)),
     }
+
+
+def _refuse_returned_personal_columns(core: CoalitionCore, row: ObservationRow) -> ObservationRow:
+    """Turn a restriction into a refusal if the export returned a personal column that its allowlist keeps.
+
+    The permit only withholds such a column, but the step fails if it has the column, which is known after it has run.
+    """
+    observation = decode_audit_mode_outcome(row) if row.asset else None
+    if observation is None or (observation.outcome, observation.cause.code) != ("restrict", "personal_kept"):
+        return row
+    returned = find_returned_columns(core, row.asset)
+    kept = str(observation.cause.parameters.get("columns", "")).casefold().split(",")
+    if returned is None or not any(escape_column_name(name).casefold() in kept for name in returned.columns):
+        return row
+    for other in map(decode_audit_mode_outcome, core.store.list_observations(row.asset)):
+        if other.is_reported and other.cause.code == "personal_kept" and other.noted >= observation.noted:
+            return row
+    state = msgspec.json.encode(msgspec.structs.replace(observation, outcome="refuse"))
+    return ObservationRow(row.asset, row.reason, state, row.updated)
 
 
 def _iter_classification_gaps(

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
     ALL_COLUMNS_KEY,
     get_column_labels,
-    unpack_column_classes,
 )
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.access_checks.list_losses import find_opt_out_lists
@@ -18,7 +17,7 @@ from comity.node.client.export_schemas import ExportKind, ReturnedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance
-from comity.node.derived_state.audit_mode_outcomes import get_predicted_governance_state
+from comity.node.derived_state.audit_mode_outcomes import predict_personal_columns
 from comity.node.derived_state.export_entries import is_retired
 from comity.node.derived_state.exports import (
     build_review_command,
@@ -28,6 +27,7 @@ from comity.node.derived_state.exports import (
     has_exact_entry,
     is_likely_export_without_entry,
 )
+from comity.node.derived_state.model_lineage import find_model_lineage
 from comity.node.derived_state.returned_columns import find_returned_columns, load_all_returned_columns
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.unclassified_assets import (
@@ -42,7 +42,7 @@ from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case
-from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -229,6 +229,10 @@ def _load_input_table(core: CoalitionCore, asset: str) -> _InputTable | None:
 def _iter_export_columns(
     core: CoalitionCore, governance: Governance, note: ReturnedColumns, kind: ExportKind
 ) -> Iterator[ExportColumn]:
+    # A dbt step reports the sources that it forecast, which lack those that macros hide.
+    lineage = find_model_lineage(core, AssetName.from_id(note.asset).unescaped_path)
+    traced = {column.name: column for column in lineage.columns} if lineage else {}
+    note = replace(note, sources=note.sources | {name: column.sources for name, column in traced.items()})
     tables = {asset: _load_input_table(core, asset) for asset in note.inputs}
     inputs = [table for table in tables.values() if table is not None]
     unlisted = [
@@ -241,7 +245,7 @@ def _iter_export_columns(
     opt_out_lists = {format_local_asset_name(core, asset) for asset in find_opt_out_lists(core)}
     shapes = {shape.name: shape for shape in note.shapes}
     labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
-    predicted_personal = _predict_personal_columns(core, governance, note)
+    predicted_personal = _predict_inherited_columns(core, note)
     for name in note.columns:
         spelled = escape_column_name(name)
         origins = [fold_case(escape_column_name(source)) for source in note.sources.get(name) or [name]]
@@ -264,25 +268,20 @@ def _iter_export_columns(
             for table, origin in sources
             if table.name not in opt_out_lists
         ]
+        if not source_names and name in traced:
+            for source, assets in traced[name].inputs.items():
+                source_names += [f"{asset}.{source}" for asset in assets]
         if not source_names:
             assumed = [source for source in note.sources.get(name, ()) if source != ALL_COLUMNS] or [name]
             source_names = [f"{asset}.{source} (assumed)" for asset in unlisted for source in assumed]
         yield ExportColumn(name, state, shapes.get(name), is_personal, source_names, name in note.personal)
 
 
-def _predict_personal_columns(core: CoalitionCore, governance: Governance, note: ReturnedColumns) -> set[str]:
+def _predict_inherited_columns(core: CoalitionCore, note: ReturnedColumns) -> set[str]:
     """Return the columns that would inherit the class `personal` from inputs in audit mode, which have no records."""
-    personal = set[str]()
-    for asset in note.inputs:
-        if (state := get_predicted_governance_state(core, asset)) is None:
-            continue
-        classified = unpack_column_classes(governance, state.column_classes)
-        keys = set[bytes]().union(*(keys for label, keys in classified.items() if label[0] == PERSONAL))
-        for name in note.columns:
-            sources = map(escape_column_name, (name, *note.sources.get(name, ())))
-            if any(keys & {ALL_COLUMNS_KEY, *compute_matching_keys(source)} for source in sources):
-                personal.add(name)
-    return personal
+    names = set(note.columns).union(*note.sources.values())
+    personal = set[str]().union(*(predict_personal_columns(core, asset, names) for asset in note.inputs))
+    return {name for name in note.columns if personal.intersection((name, *note.sources.get(name, ())))}
 
 
 def _determine_column_state(

@@ -78,9 +78,9 @@ class GovernedRun:
         try:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:
+                stack.enter_context(step.client.summarize_warnings())
                 stack.callback(self._save_lineage, step)
                 stack.callback(self._report_stops, step)
-                stack.enter_context(step.client.summarize_warnings())
                 self._start(step)
             elif self._names:
                 self._check_unpermitted_models(partial(create_node_client, self._options.node))

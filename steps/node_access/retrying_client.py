@@ -134,6 +134,8 @@ class RetryingClient(AttestingClient):
     def warn(self, text: str) -> None:
         """Show a nonfatal warning to the user who runs the step."""
         asset, marker, _ = text.partition(UNCLASSIFIED_MARKER)
+        if marker and asset in self._warned:
+            return
         if marker and self._unclassified is not None:
             self._unclassified[asset] = text
             return
@@ -163,6 +165,7 @@ class RetryingClient(AttestingClient):
                     " have personal columns, and no known asset reads them. If they are exports, no allowlist"
                     f" protects them. To list and classify them, run `{REVIEW_COMMAND}`."
                 )
+            self._warned.update(collected)
 
     def submit_step(self, form: StepRequest) -> StepResponse:
         return self._wait_for_votes_after_outage(super().submit_step(form))

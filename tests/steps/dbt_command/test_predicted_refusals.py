@@ -108,3 +108,53 @@ def test_audit_mode_predicts_the_refusals_of_an_enforced_build(shop, runner, mon
         shop.node.comity("audit-mode", "end", "*/**")
         models = shop.dbt("--json", "build").expect(1).report["models"]
         assert {name: each["causes"][0] for name, each in models.items() if each["causes"]} == REFUSALS
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_first_audit_build_uses_the_lineage_that_macros_hide(shop, runner, monkeypatch):
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    entries = {
+        "*/named": 'outgoing\nkeep = ["id", "label"]',
+        "*/narrow": 'outgoing\nkeep = ["id", "label"]',
+        "*/pivoted": "outgoing",
+        "*/kept_pivot": 'outgoing\nkeep = ["region", "hits"]',
+        "*/only_pivot": 'outgoing\nkeep = ["hits"]',
+        "*/**": "internal",
+    }
+    classes = '[column_classes]\npersonal = ["email"]\n'
+    shop.start("", 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=classes))
+    (shop.folder / "macros/hidden.sql").write_text(
+        "{% macro label() %}email as label{% endmacro %}"
+        "{% macro hits() %}count(*) filter (where email > 'b') as hits{% endmacro %}"
+    )
+    pivot = "select region, {{ hits() }} from {{ ref('customers') }} group by 1"
+    shop.write(
+        repeat_buyers="select id, {{ label() }} from {{ ref('customers') }}",
+        named="select id, label from {{ ref('repeat_buyers') }}",
+        narrow="select id from {{ ref('repeat_buyers') }}",
+        summary="select max(length(label)) as roster from {{ ref('repeat_buyers') }}",
+        pivoted=pivot,
+        kept_pivot=pivot,
+        only_pivot=pivot,
+    )
+    shop.node.comity("audit-mode", "start", "*/**")
+
+    if runner == "command":
+        lines = shop.dbt("build").expect(0).output.splitlines()
+        (warning,) = (line for line in lines if "unclassified" in line)
+        assert "summary" in warning
+    else:
+        build(shop, runner)
+
+    refused = {name for name, _ in list_predicted_refusals(shop)}
+    assert refused == {"named", "pivoted", "kept_pivot", "only_pivot"}
+    review = shop.node.reader().list_exports()
+    unclassified = {asset.partition("/")[2]: columns for asset, columns in review.unclassified.items()}
+    assert unclassified["summary"] == ["roster"]
+    (export,) = (each for each in review.exports if each.asset.endswith("/pivoted"))
+    region, hits = export.columns
+    assert (region.is_personal, hits.is_personal, hits.sources) == (False, True, ["customers.email"])
+    if runner == "command":
+        shop.node.comity("audit-mode", "end", "*/**")
+        models = shop.dbt("--json", "build").expect(1).report["models"]
+        assert {name for name, each in models.items() if each["causes"]} == refused
