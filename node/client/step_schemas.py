@@ -60,7 +60,10 @@ class ColumnAnnotationSpec:
     classes: list[str] = field(default_factory=list[str])
     sources: list[str] = field(default_factory=list[str])
     inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """The input assets from which a source is read. A source that isn't listed may be read from any input."""
+    """The input assets from which a source is read. A source that isn't listed may be read from any input.
+
+    An incremental model can also read a source from its own asset.
+    """
 
     @classmethod
     def from_sources(cls, name: str, pairs: Iterable[tuple[str, str]]) -> ColumnAnnotationSpec:
@@ -84,9 +87,9 @@ def replace_column_sources(
     for note in notes:
         other = by_name.get(note.name, ColumnAnnotationSpec(note.name))
         if keeps_sources and note.sources:
-            by_name[note.name] = ColumnAnnotationSpec(
-                note.name, note.classes, sorted({*note.sources, *other.sources})
-            )
+            # The empty name stands for any input.
+            inputs = {source: [*assets, ""] for source, assets in other.inputs.items()}
+            by_name[note.name] = replace(note, sources=sorted({*note.sources, *other.sources}), inputs=inputs)
         elif note.classes:
             by_name[note.name] = replace(other, classes=note.classes)
     return [by_name[name] for name in sorted(by_name)]

@@ -1,4 +1,4 @@
-"""Tells a step which of its inputs lack a class that a column of the same name has in another input.
+"""Tells a step which of its inputs lack a class that a column of the same name has in another input or the output.
 
 Voters match columns by name alone. If `users.name` is personal, `groups.name as group_name` would therefore become
 personal in any model that joins the two. The intent leaves out such a source (see
@@ -39,7 +39,7 @@ def collect_classified_keys(
 def add_unclassified_inputs(
     core: CoalitionCore, intent: Intent, claims: Sequence[Claim], outputs: list[PermittedOutput]
 ) -> list[PermittedOutput]:
-    """Set `ClassifiedColumnKeys.absent` for each output that has several inputs and declares no columns."""
+    """Set `ClassifiedColumnKeys.absent` for each output that declares no columns."""
     if (governance := core.record_set.get_governance()) is None:
         return outputs
     states = {claim.index: claim.state.column_classes for claim in claims}
@@ -56,7 +56,7 @@ def add_unclassified_inputs(
         counts[group.asset] += 1
     for group in groups:
         ids = group.collect_input_ids()
-        if counts[group.asset] > 1 or not 1 < len(ids) + len(group.parents) <= INPUT_VERSIONS_MAX:
+        if counts[group.asset] > 1 or len(ids) + len(group.parents) > INPUT_VERSIONS_MAX:
             continue
         by_input = defaultdict[str, set[bytes]](set)
         for index in group.parents:

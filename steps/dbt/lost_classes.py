@@ -18,6 +18,7 @@ from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.step_schemas import ClassifiedColumnKeys
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import trace_column_sources
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (
     LostClassError,
@@ -68,7 +69,7 @@ def withhold_derived_columns(
     if (
         permitted.classed
         and not permitted.columns
-        and (tracer.is_remembered(model) or model.may_hide_renamed_columns)
+        and (tracer.is_remembered(model) or model.may_hide_renamed_columns or model.reads_itself)
     ):
         # A source has no record, so its columns get their classes from the names that the policy lists for this model.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
@@ -89,7 +90,8 @@ def withhold_derived_columns(
         try:
             return propagate_withheld_classes(sources, permitted, model.engine, _format_class_remedy)
         except LostClassError as exc:
-            raise UndeclaredSourcesError(exc.cause, [_forget_inputs(*column) for column in columns]) from exc
+            declared = [_match_by_name(note, found, permitted) for note, found in columns]
+            raise UndeclaredSourcesError(exc.cause, declared) from exc
 
     if model.materialized == "metric_view":
         return check(tracer.describe(model, _trace_metric_view(model)))
@@ -124,9 +126,12 @@ def _trace_metric_view(model: DbtModel) -> SqlSources:
     return SqlSources(columns, complete=False)
 
 
-def _forget_inputs(note: ColumnAnnotationSpec, sources: Collection[str]) -> ColumnAnnotationSpec:
-    """Make the node declare these sources, even if it finds no class for them in their inputs."""
-    return replace(note, inputs={name: assets for name, assets in note.inputs.items() if name not in sources})
+def _match_by_name(
+    note: ColumnAnnotationSpec, sources: Collection[str], permitted: PermittedOutput
+) -> ColumnAnnotationSpec:
+    """Make the node give these sources every class that their names have in any input, or in the model itself."""
+    own = [AssetName.from_id(permitted.asset).path]
+    return replace(note, inputs=note.inputs | dict.fromkeys(sources, own))
 
 
 def _find_classified_sources(

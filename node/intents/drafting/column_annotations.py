@@ -105,6 +105,7 @@ def add_column_annotations(
         own_keys = collect_classified_keys(governance, group.asset)
         if not group.columns:
             input_keys = {AssetName.from_id(asset).path: keys_by_asset[asset] | own_keys for asset in inputs}
+            input_keys.pop(AssetName.from_id(group.asset).path, None)
             annotation_specs = [_omit_unclassified_sources(spec, input_keys) for spec in annotation_specs]
         annotation_specs = add_copy_sources_to_annotations(governance, annotation_specs, own_copies)
         classified_keys.update(*get_pattern_column_classes(governance, group.asset).values())
@@ -113,6 +114,7 @@ def add_column_annotations(
             annotation_specs = _expand_wildcards(annotation_specs, names, classified_keys)
         if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
             annotation_specs = _add_classes_from_retained_rows(core, governance, group, annotation_specs)
+        annotation_specs = _follow_own_columns(governance, group.asset, annotation_specs)
         annotations = _build_column_annotations(group.asset, annotation_specs, classified_keys, own_copies)
         own_keys.update(compute_column_key(annotation.name) for annotation in annotations)
         for crossing in group.crossings:
@@ -242,6 +244,38 @@ def _add_classes_from_retained_rows(
                 annotation_spec, classes=[*annotation_spec.classes, *(label for label, _ in labels)]
             )
     return list(by_name.values())
+
+
+def _follow_own_columns(
+    governance: Governance, asset: str, specs: Sequence[ColumnAnnotationSpec]
+) -> list[ColumnAnnotationSpec]:
+    """Give a column that is read from the output's own table the sources and classes of the columns that it reads.
+
+    Voters look for a source only in the inputs, which don't include that table.
+    """
+    path = AssetName.from_id(asset).path
+    if not any(path in assets for spec in specs for assets in spec.inputs.values()):
+        return list(specs)
+    by_name = defaultdict[str, list[ColumnAnnotationSpec]](list)
+    for spec in specs:
+        by_name[spec.name.lower()].append(spec)
+    listed = set[str]()
+    for rule in governance.list_asset_rules(asset):
+        for column in rule.columns:
+            name = unescape_column_name(column.name)
+            listed.add(name)
+            by_name[name.lower()].append(ColumnAnnotationSpec(name, [column.column_class]))
+    followed: list[ColumnAnnotationSpec] = []
+    for spec in specs:
+        reached = [spec]
+        for each in reached:
+            for source in (name for name, assets in each.inputs.items() if path in assets):
+                reached += [other for other in by_name[source.lower()] if other not in reached]
+        sources = [source for each in reached for source in each.sources]
+        # The policy's `columns` setting overrides inherited classes.
+        classes = spec.classes if spec.name in listed else [name for each in reached for name in each.classes]
+        followed.append(replace(spec, classes=classes, sources=sources))
+    return followed
 
 
 def _build_column_annotations(
