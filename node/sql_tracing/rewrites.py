@@ -305,13 +305,19 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
             part.replace(exp.column(part.name, part.table))
     for union in reversed(list_nodes(tree, exp.SetOperation)):
         _align_union_columns(union)
-    for table in list_nodes(tree, exp.Table):
-        # sqlglot follows only one iteration of a recursive CTE.
-        if (cte := find_referenced_cte(table)) is not None and any(
-            ancestor is cte for ancestor in _iter_ancestors(table)
+    for cte in reversed(list_nodes(tree, exp.CTE)):
+        if cte.parent.args.get("recursive") and any(
+            find_referenced_cte(table) is cte for table in list_nodes(cte, exp.Table)
         ):
-            for item in list_union_branches(cte.this)[0].selects:
-                _add_sources(item, [make_unknown_column()])
+            _merge_recursive_columns(cte)
+
+
+def _merge_recursive_columns(cte: Any) -> None:
+    """Give each column of a recursive CTE the sources of all of them, because sqlglot follows only one iteration."""
+    for select in list_union_branches(cte.this):
+        values = [item.this for item in select.selects]
+        for item in select.selects:
+            _add_sources(item, [value.copy() for value in values if value is not item.this])
 
 
 def _is_clearly_a_row(part: Any) -> bool:

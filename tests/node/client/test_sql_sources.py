@@ -66,6 +66,8 @@ EXACT = {
     "with v(k, x) as (values ('<id>', 1)), a as (from p) select x, city from a join v on k = id": ", city",
     "with p as (select name as city from p) select * from p": "name",
     "with recursive r(a, b) as (select id, city from p union select b, a from r) from r": "id city, id city",
+    "with recursive s(d) as (select 1 union select d + 1 from s where d < 3) select d, name from s, p": ", name",
+    "with recursive s(d) as (select (select min(id) from p) union from s) select d, name from s, p": "id, name",
     "select memory.main.p.name as x, city from memory.main.p; -- done": "name, city",
 }
 LATEST = "(select id, arg_max(c, name) as r from p c group by id)"
@@ -108,6 +110,11 @@ AMBIGUOUS_STRUCTS = [
 ]
 TRICKY = [
     "with recursive r(a, b, c) as (select name, '', '' from p union select c, a, b from r) from r",
+    "with recursive r(a, b, c) as (select '', '', '' union select b, c, name from r, p) select a from r",
+    "with recursive r(a, b, c) as (select '', '', '' union select b, c, (select max(name) from p) from r) from r",
+    "with recursive r(a, b, c) as (select '', '', '' union from (select b, c, name from r, p)) select a from r",
+    "with recursive r(a, b) as (select '', '' union (select b, '' from r union select '', name from p)) from r",
+    "select (with recursive r(a,b,c) as (select '','',name union select b,c,a from r) select min(a) from r) from p",
     "with recursive p as (select * from p) select * from p",
     "with recursive p as (select * from p union select city, id, name from p) select * from p",
     "with a as (select * from p, w) select * from a",
