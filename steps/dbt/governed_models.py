@@ -32,6 +32,7 @@ from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.lost_classes import (
     LOST_ROWS_CAUSE,
     UndeclaredSourcesError,
+    describe_outdated_classes,
     require_classified_older_rows,
     withhold_derived_columns,
 )
@@ -81,6 +82,7 @@ class _ModelState:
         definition: As in `RelationBuild`.
         revision: As in `ModelResult`.
         has_started: Whether a batch has passed its checks, after which the model's permit can't change.
+        outdated: The warning about classes that the model has only from outdated lineage.
     """
 
     withheld: ModelWithholding = field(default_factory=ModelWithholding)
@@ -94,6 +96,7 @@ class _ModelState:
     revision: int = 0
     has_started: bool = False
     follow_ups: int = 0
+    outdated: str = ""
 
 
 class PermitEnforcer:
@@ -374,6 +377,12 @@ class PermitEnforcer:
             outcome = quarantine_relation(model, with_values, state.withheld.query_columns)
             raise self._record_refusal(model, violation, outcome)
         self._tracer.known.update(model.name, relation.names)
+        outdated = [name for name in self._tracer.outdated.get(model.id, ()) if name in relation.names]
+        # A follow-up decision has replaced the remembered lineage.
+        if outdated and not state.follow_ups:
+            keeps_rows = model.is_incremental_or_snapshot
+            state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
+            state.warnings.append(state.outdated)
         skipped_scans = scans.warnings or build_skipped_scan_warnings(
             model.engine, list(relation.names), permitted
         )
@@ -482,7 +491,9 @@ class PermitEnforcer:
 
     def _record_refusal(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
-        message = " ".join([f"{asset}: {as_sentence(cause.message)}", *more])
+        ancestors = find_dbt_ancestors(self._graph, model.parents) if cause.code == "personal_kept" else ()
+        notes = (self._states[name].outdated for name in sorted(ancestors) if name in self._states)
+        message = " ".join([f"{asset}:", *filter(None, notes), as_sentence(cause.message), *more])
         problem = CodedReason(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
             state = self._states[model.id]

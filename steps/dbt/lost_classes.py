@@ -7,7 +7,7 @@ compiled SQL. It also checks the rows that remain in the model's table from earl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.model_lineage import ModelLineage
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import ClassifiedColumnKeys
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import trace_column_sources
@@ -83,6 +84,9 @@ def withhold_derived_columns(
     def check(lineage: ModelLineage) -> PermittedOutput:
         lineage = tracer.expand_wildcards(model, lineage, is_classified)
         tracer.remember(model, lineage)
+        tracer.find_outdated_columns(
+            model, lineage, lambda note: bool(_find_classified_sources(note, permitted, is_classified))
+        )
         columns = [
             (note, _find_classified_sources(note, permitted, is_classified)) for note in lineage.columns
         ]
@@ -157,6 +161,15 @@ def _format_class_remedy(data_class: str) -> str:
     return (
         "Build the model again. If that fails too, assign the class in the column's `meta`:"
         f" {{comity: {{data_class: {data_class}}}}}."
+    )
+
+
+def describe_outdated_classes(asset: str, columns: Sequence[str], *, keeps_rows: bool) -> str:
+    remedy = "Build it with --full-refresh" if keeps_rows else "Build again"
+    return (
+        f"{AssetName.from_id(asset).path} no longer derives {format_truncated_list(columns)} from classified"
+        f" columns, but this build kept the classes from the previous one. {remedy} to correct that, before"
+        " you change the policy."
     )
 
 

@@ -36,6 +36,8 @@ class ModelTracer:
         self._manifest = manifest
         self._results = ModelResultsFile(Path(plan.results))
         self.known = KnownColumns()
+        self.outdated: dict[str, list[str]] = {}
+        """By model ID, the columns that derive from classified ones only according to the remembered lineage."""
         self._tables: dict[str, Any] = {}
         for node in (*manifest.sources.values(), *manifest.nodes.values()) if manifest else ():
             if name := getattr(node, "relation_name", None):
@@ -110,6 +112,19 @@ class ModelTracer:
     def is_remembered(self, model: DbtModel) -> bool:
         """Check whether the intent declares an earlier build's lineage, which may be outdated, for a model."""
         return model.id in self._plan.lineage
+
+    def find_outdated_columns(
+        self, model: DbtModel, lineage: ModelLineage, is_derived: Callable[[ColumnAnnotationSpec], bool]
+    ) -> None:
+        """Set a model's entry in `outdated`. `is_derived` checks whether a column has a classified source."""
+        confirmed = {note.name for note in lineage.columns if is_derived(note)}
+        own = [self._plan.names.get(model.id)]
+        self.outdated[model.id] = [
+            note.name
+            for note in self._plan.lineage.get(model.id, lineage).columns
+            # A full refresh doesn't read the model's own table, but the next build will.
+            if note.name not in confirmed and own not in note.inputs.values() and is_derived(note)
+        ]
 
     def remember(self, model: DbtModel, lineage: ModelLineage) -> None:
         if lineage is not self._plan.lineage.get(model.id):

@@ -3,6 +3,8 @@
 import pytest
 
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.steps.dbt.lost_classes import describe_outdated_classes
+from dbt_shop import select
 from study_coalitions import build_policy_toml
 
 pytestmark = pytest.mark.slow
@@ -53,3 +55,20 @@ def test_source_is_not_confused_with_an_output_column_of_the_same_name(shop):
     shop.write(swapped="select c.email as region, c.region as area from {{ ref('customers') }} c")
     build_without_follow_up(shop, "swapped")
     assert list_personal(shop, "swapped", "region", "area") == ["region"]
+
+
+def test_export_refused_because_of_outdated_lineage_says_to_build_again(shop):
+    shop.start(policy=build_policy_toml({"*/feed": 'outgoing\nkeep = ["id", "tier"]'} | ENTRIES))
+    shop.write(
+        staged="select id, {{ var('tier', 'region') }} as tier from {{ ref('customers') }}",
+        feed=select("staged", materialized="table"),
+    )
+    note = describe_outdated_classes("north.example/staged", ["tier"], keeps_rows=False)
+    command = ("build", "-s", "+feed")
+    assert note not in shop.dbt(*command, "--vars", "tier: email").expect(1, feed="error").output
+
+    outdated = shop.dbt(*command).expect(1, feed="error")
+    assert note in outdated.messages["feed"]
+    assert f"Comity: {note}" in outdated.output
+
+    assert note not in shop.dbt(*command).expect(0).output
