@@ -347,7 +347,10 @@ class Gate:
         """Record the models that dbt has built, but for which the step's function yielded no output."""
         cached = self._get_cached_decision(context)
         if cached.dbt is not None and cached.audit_step is not None and self.is_production_run(context):
-            cached.dbt.repeat_audit_mode_request(cached.audit_step.client, cached.audit_step.request)
+            from comity.steps.dbt.predicted_refusals import RefusalReporter
+
+            reporter = RefusalReporter(cached.audit_step.client, cached.audit_step.request, cached.dbt)
+            reporter.report_with_traced_lineage()
         if (step := cached.step) is not None and step.dbt is not None:
             from comity.dagster_bridge.gate.unreported_models import record_unreported_models
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -73,14 +74,15 @@ def record_audit_mode_columns(plan: DbtPlan, model: DbtModel) -> None:
     Errors are ignored, so that reporting never fails the build.
     """
     returned = None
+    keys: list[str] = []
     if permitted := plan.models.get(model.id):
         with contextlib.suppress(Exception), model.read_committed_state():
             returned = describe_query_columns(model.engine, model.stored_rows, permitted)
+            keys = sorted(model.key_columns)
     refusal = predict_refusal(plan, model)
     if returned or refusal:
         with contextlib.suppress(OSError):
+            result = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)
             ModelResultsFile(Path(plan.results)).append(
-                ModelResult(
-                    model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned, predicted_refusal=refusal
-                )
+                replace(result, predicted_refusal=refusal, key_columns=keys)
             )

@@ -119,6 +119,7 @@ class ModelResult:
         exposure: If the model isn't an export but an external exposure reads it, a phrase that says so.
         revision: The plan's revision when dbt started the model.
         predicted_refusal: In audit mode, why the model would be refused under its predicted permit.
+        key_columns: In audit mode, the columns by which dbt matches new rows with existing ones.
     """
 
     model: str
@@ -142,6 +143,7 @@ class ModelResult:
     exposure: str = ""
     revision: int = 0
     predicted_refusal: CodedReason | None = None
+    key_columns: list[str] = field(default_factory=list[str])
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:

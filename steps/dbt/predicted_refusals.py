@@ -22,7 +22,8 @@ from comity.node.client import (
 )
 from comity.node.sql_tracing.dbt_dialects import ColumnKind
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
-from comity.node.sql_tracing.dbt_support import Operation
+from comity.node.sql_tracing.dbt_support import Operation, explain_withheld_key
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.dbt.model import DbtModel
@@ -36,7 +37,10 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
+from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import require_allowlist
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.lifecycle.exports import send_audit_column_report
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
@@ -47,31 +51,50 @@ class RefusalReporter:
     def __init__(self, client: NodeClient, request: StepRequest, models: DbtModels) -> None:
         # A step in audit mode doesn't wait for the node.
         self._client = RetryingClient(client, 0.0)
+        self._step_client = client
         self._request = request
         self._models = models
 
     def add_permits_to_plan(self, manifest: Mapping[str, Any]) -> None:
         """Make dbt check each model against its predicted permit, and report the refusals that are already certain."""
         try:
-            response = self._client.explain(self._request, in_audit_mode=True)
+            by_name, way = self._fetch_permits()
         except NodeError:
             return
-        # A model that would wait, for example for an approval, gets the same restrictions once it may run.
-        outputs = [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
-        by_name = {AssetName.from_id(output.asset).path: output for output in outputs}
         predicted: dict[str, PermittedOutput] = {}
         for name in by_name.keys() & self._models.ids.keys():
             model = self._models.ids[name]
             predicted[model] = by_name[name]
-            self._send(
-                name, find_unsupported_model(name, get_dbt_subject_column(manifest, model), response.way)
-            )
+            self._send(name, find_unsupported_model(name, get_dbt_subject_column(manifest, model), way))
         self._models.plan = replace(self._models.plan, predicted=predicted)
 
     def report_model(self, name: str) -> None:
         """Report the refusal, if any, that the dbt process has predicted for a built model."""
         if name in self._models.ids and (result := self._models.get_build_result(name)):
             self._send(name, result.predicted_refusal)
+
+    def report_with_traced_lineage(self) -> None:
+        """Save the lineage that the build has traced, and repeat the predictions that depend on it."""
+        if not self._models.save_lineage(self._client):
+            return
+        with suppress(NodeError):
+            self._client.submit_step(replace(self._request, wait_s=0.0))
+            by_name, _ = self._fetch_permits()
+            for name in self._models.ids:
+                result = self._models.get_build_result(name)
+                if result is None or result.returned is None:
+                    continue
+                send_audit_column_report(self._step_client, self._request, result.returned)
+                if name in by_name and result.predicted_refusal is None:
+                    columns = result.returned.columns
+                    self._send(name, _find_withholding_problem(columns, result.key_columns, by_name[name]))
+
+    def _fetch_permits(self) -> tuple[dict[str, PermittedOutput], str]:
+        """Return the predicted permit of each output, by name, and the step's execution mode."""
+        response = self._client.explain(self._request, in_audit_mode=True)
+        # A model that would wait, for example for an approval, gets the same restrictions once it may run.
+        outputs = [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
+        return {AssetName.from_id(output.asset).path: output for output in outputs}, response.way
 
     def _send(self, name: str, cause: CodedReason | None) -> None:
         if cause is not None:
@@ -80,6 +103,24 @@ class RefusalReporter:
             )
             with suppress(NodeError):
                 self._client.report_predicted_refusal(request)
+
+
+def _find_withholding_problem(
+    columns: list[str], keys: list[str], permitted: PermittedOutput
+) -> CodedReason | None:
+    """Check whether a permit withholds all of a model's columns or one of its keys. This needs no connection."""
+    # The node predicts what happens to a personal column in an allowlist.
+    if permitted.has_allowlist:
+        return None
+    allowed = find_allowed_columns(columns, permitted)
+    if columns and not allowed:
+        return CodedReason(
+            "columns_none_permitted", message="The permit does not allow any of the table's columns."
+        )
+    for name in filter_listed_columns(columns, keys):
+        if name not in allowed:
+            return CodedReason(NOT_ENFORCEABLE, message=explain_withheld_key(name))
+    return None
 
 
 class _BuiltModel(DbtModel):

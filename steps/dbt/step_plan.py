@@ -41,9 +41,7 @@ from comity.steps.dbt.follow_ups import (
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResultsFile, write_plan
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
 from comity.steps.lifecycle.errors import StepError, StepRefused, translate_node_error
-from comity.steps.lifecycle.exports import send_audit_column_report
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.node_access.retrying_client import RetryingClient
 
 
 class StepPlan:
@@ -147,16 +145,6 @@ class StepPlan:
         if traced and not self.plan.is_preview:
             save_model_lineage(client, self._codes, traced)
         return bool(traced)
-
-    def repeat_audit_mode_request(self, client: NodeClient, request: StepRequest) -> None:
-        """Save the lineage of an audit mode build, and have the node predict the decision again with it."""
-        if self.save_lineage(client):
-            with suppress(NodeError):
-                RetryingClient(client, 0.0).submit_step(replace(request, wait_s=0.0))
-            # The node's warnings about a model's columns depend on that prediction.
-            for result in self._results.read_latest().values():
-                if result.returned is not None:
-                    send_audit_column_report(client, request, result.returned)
 
     def follow_up(
         self, step: StepLifecycle, log: Callable[[str, int], None], request: FollowUpRequest

@@ -189,7 +189,7 @@ class GovernedRun:
         if not step.response.in_audit_mode:
             self._models.save_lineage(step.client)
         elif not find_preview(self._options.credential):
-            self._models.repeat_audit_mode_request(step.client, step.request)
+            RefusalReporter(step.client, step.request, self._models).report_with_traced_lineage()
 
     def _report_stops(self, step: StepLifecycle) -> None:
         """Tell the node why permitted models weren't recorded, for `comity why` and audit reports."""

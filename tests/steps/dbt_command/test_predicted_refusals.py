@@ -158,3 +158,24 @@ def test_first_audit_build_uses_the_lineage_that_macros_hide(shop, runner, monke
         shop.node.comity("audit-mode", "end", "*/**")
         models = shop.dbt("--json", "build").expect(1).report["models"]
         assert {name for name, each in models.items() if each["causes"]} == refused
+
+
+def test_first_audit_build_predicts_what_a_rule_withholds_from_a_renamed_column(shop):
+    rule = """@id("personal-stays") @mode("restrict") @reason("personal_column")
+        forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+        when { resource.column_class == "personal" };"""
+    entries = dict.fromkeys(("*/keyed", "*/only", "*/dropped"), "outgoing") | {"*/**": "internal"}
+    shop.start(rule, build_policy_toml(entries, more='[column_classes]\npersonal = ["email"]\n'))
+    (shop.folder / "macros/hidden.sql").write_text("{% macro label() %}email as label{% endmacro %}")
+    shop.write(
+        repeat_buyers="select id, {{ label() }} from {{ ref('customers') }}",
+        keyed=select("repeat_buyers", materialized="incremental", unique_key="label"),
+        dropped=select("repeat_buyers", materialized="incremental", unique_key="id"),
+        only="select label from {{ ref('repeat_buyers') }}",
+    )
+    shop.node.comity("audit-mode", "start", "*/**")
+
+    shop.dbt("build").expect(0)
+
+    refusals = [("keyed", "restriction_not_enforceable"), ("only", "columns_none_permitted")]
+    assert list_predicted_refusals(shop) == refusals
