@@ -26,6 +26,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state.intent_status import get_intent_status, is_intent_open
 from comity.node.node_dir.config import Config
 from comity.node.notify.change_polling import ChangeWatcher
+from comity.node.notify.chat_text import format_chat_text
 from comity.node.notify.health_changes import HealthChangeDetector
 from comity.node.notify.webhook import Webhook
 from comity.node.views import intents_and_decisions, waiting_list
@@ -330,16 +331,16 @@ class Notifier:
         for notification in changes.detect_changes(snapshot):
             # Look up causes only for the intents being reported, because that costs more than the rest of a poll.
             causes = await self.service.call(_get_row_causes, core, notification.row)
-            webhook.enqueue(
-                self._build_message(notification, causes, core.clock.now()), notification.row["member"]
-            )
+            message = self._build_message(notification, causes, core.clock.now())
+            webhook.enqueue(message | {"text": format_chat_text(message)}, notification.row["member"])
         if not self._health.is_poll_due(trio.current_time()):
             return
         problems = await self.service.call(
             list_health_problems, core, self.service.get_connected_members(), self.get_peer_connections()
         )
         if (persistent := self._health.detect_change(problems, trio.current_time())) is not None:
-            webhook.enqueue(self._build_health_message(persistent), self.config.member)
+            message = self._build_health_message(persistent)
+            webhook.enqueue(message | {"text": format_chat_text(message)}, self.config.member)
 
     def _build_health_message(self, problems: list[HealthProblem]) -> Json:
         """Build the webhook payload that reports the node's health problems (a `health` event).

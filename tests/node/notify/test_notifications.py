@@ -297,6 +297,9 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
             assert (at_south["event"], at_south["of"], at_south["member"]) == ("waits", NORTH, SOUTH)
             assert [cause["message"] for cause in at_south["causes"]] == [words["dpo"]]
             assert at_south["page"].endswith(f"/#/intent/{asked.intent}")
+            assert at_south["text"].endswith(f" {at_south['page']}")
+            assert said["text"].split("`")[1::2][::2] == [f"{NORTH}/pooled", "approval"]
+            assert f"comity why {asked.intent}" in said["text"]
             create_key(place / "own.pem")
             held_by = await issue_browser_credential(
                 south, place, json.loads((place / "own.pub.json").read_text())
@@ -352,6 +355,7 @@ async def test_writer_is_notified_of_rollback_and_restored_version(place: Path) 
             assert (version["state"], version["stands"]["generation"]) == ("rolled_back", 1)
             assert [cause["code"] for cause in said["causes"]] == ["verification_failed"]
             assert said["page"].endswith(f"/#/why/{version['actuation']}")
+            assert said["text"].split("`")[1] == version["asset"]
 
 
 async def test_change_during_poll_ends_next_wait(
