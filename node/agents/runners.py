@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,7 +43,9 @@ query.
 JOB_TIMEOUT_S: Final = 3_600.0
 """The time allowed for one job, in addition to its query timeout. Building an extract of a large table takes minutes.
 """
-CANCEL_TIMEOUT_S: Final = 2.0
+CHECK_INTERVAL_S: Final = 0.2
+"""How often a running job's `require_active` is called. A suspension must end the job within two seconds."""
+CANCEL_TIMEOUT_S: Final = 1.0
 """How long a runner has to abandon a canceled job. After that, the runner is stopped and its extracts are lost."""
 SANDBOX_MECHANISMS: Final = ("limits", "landlock", "seccomp")
 QUERY_RUNNER_MODULE: Final = "comity.steps.agent_queries.runner"
@@ -77,18 +80,23 @@ class _Runner:
         folder = Path(self.settings.folder)
         _delete_extract_folders(folder.parent, folder.name)
 
-    def run_job(self, job: Job) -> JobResult:
+    def run_job(self, job: Job, require_active: Callable[[], Awaitable[object]] | None) -> JobResult:
         """Send a job to the runner process and block until its result arrives.
 
-        Call this through `trio.to_thread`. If the calling task is canceled, the process is told to abandon the job.
+        Call this through `trio.to_thread`. If the calling task is canceled, or `require_active` refuses the request,
+        the process is told to abandon the job.
         """
         stops_at: float | None = None
+        checked_at = time.monotonic()
 
         def should_stop_waiting() -> bool:
-            nonlocal stops_at
+            nonlocal stops_at, checked_at
             try:
                 trio.from_thread.check_cancelled()
-            except trio.Cancelled:
+                if require_active is not None and time.monotonic() >= checked_at + CHECK_INTERVAL_S:
+                    checked_at = time.monotonic()
+                    trio.from_thread.run(require_active)
+            except (trio.Cancelled, RequestRefusedError):
                 if stops_at is None:
                     stops_at = time.monotonic() + CANCEL_TIMEOUT_S
                     self.settings.cancel_marker_path.touch()
@@ -132,10 +140,15 @@ class RunnerManager:
                 runner.program.shut_down()
                 runner.close()
 
-    async def run_job(self, credential: str, job: Job) -> JobResult:
+    async def run_job(
+        self, credential: str, job: Job, require_active: Callable[[], Awaitable[object]] | None = None
+    ) -> JobResult:
         """Run a job in the subprocess that belongs to a credential, after any queued jobs, and return the result.
 
         If the job materialized a version, the result is returned even if the caller was canceled.
+
+        Args:
+            require_active: Called while the job runs. If it raises `RequestRefusedError`, the job is canceled.
 
         Raises:
             `RequestRefusedError`: with the code `agents_off` or `busy`.
@@ -144,7 +157,7 @@ class RunnerManager:
         self._runners[credential] = runner
         async with runner.lock:
             try:
-                result = await trio.to_thread.run_sync(runner.run_job, job)
+                result = await trio.to_thread.run_sync(runner.run_job, job, require_active)
             except JobProcessError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()

@@ -54,7 +54,9 @@ class CatalogCall(PermittedCall):
     at: RequestContext
 
     async def _run_job(self, job: Job, hint: str = "") -> JobResult:
-        job_result = await self.at.dependencies.runners.run_job(self.request.credential, job)
+        job_result = await self.at.dependencies.runners.run_job(
+            self.request.credential, job, lambda: self.service.call(self.agent.require_active_credentials)
+        )
         if job_result.code:
             raise JobError(job_result, hint if job_result.code == "sql_wrong" else "")
         return job_result
