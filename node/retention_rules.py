@@ -233,6 +233,7 @@ TABLES: Final = {
     "datasets": TableRetentionRule(),
     "returned": TableRetentionRule(),
     "model_lineage": TableRetentionRule(),
+    "descriptions": TableRetentionRule(),
     "inspections": TableRetentionRule(),
     "stopped_steps": TableRetentionRule(),
     "version_facts": TableRetentionRule(),

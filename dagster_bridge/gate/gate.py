@@ -51,6 +51,7 @@ from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
 from comity.dagster_bridge.gate.preview_writes import check_step_on_local_node, iter_unisolated_outputs
 from comity.dagster_bridge.gate.result_inspector import StepResultInspector
 from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, load_asset_sources
+from comity.dagster_bridge.introspection.descriptions import read_asset_description
 from comity.dagster_bridge.introspection.export_detection import ExportHints
 from comity.dagster_bridge.introspection.internals import (
     ResultInspector,
@@ -84,6 +85,7 @@ from comity.node.client import (
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
@@ -98,6 +100,7 @@ from comity.steps.lifecycle.permit_requests import (
     require_unenforced_step,
     validate_wait_max,
 )
+from comity.steps.node_access.descriptions import send_descriptions
 from comity.steps.node_access.governed_assets import (
     may_be_governed,
     read_governed_assets,
@@ -344,7 +347,10 @@ class Gate:
 
     @raise_as_dagster_failures()
     def on_outputs_stored(self, context: StepExecutionContext) -> None:
-        """Record the models that dbt has built, but for which the step's function yielded no output."""
+        """Record the models that dbt has built, but for which the step's function yielded no output.
+
+        Then send the descriptions of all recorded assets to the node.
+        """
         cached = self._get_cached_decision(context)
         if cached.dbt is not None and cached.audit_step is not None and self.is_production_run(context):
             from comity.steps.dbt.predicted_refusals import RefusalReporter
@@ -357,6 +363,15 @@ class Gate:
             with step.dbt.lock:
                 step.dbt.save_lineage(step.client)
                 record_unreported_models(step, step.dbt, context)
+        if step is not None:
+            recorded = {AssetName.from_id(slot.asset).path for slot in step.recorded_outputs}
+            keys = filter(None, (output.properties.asset_key for output in context.step.step_outputs))
+            descriptions = (
+                read_asset_description(context.job_def.asset_layer.get(key))
+                for key in keys
+                if get_step_asset_id(context, key) in recorded
+            )
+            send_descriptions(step.client, descriptions, step.response.apart)
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Report a step's failure or local refusal to the node for `comity why`, and update the run's outcome tag."""

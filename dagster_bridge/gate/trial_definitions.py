@@ -21,6 +21,7 @@ from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
 from comity.dagster_bridge.introspection.asset_facts import (
     ASSET_KEY,
     DEV_READ_ONLY_KEY,
+    STUB_KEY,
     get_asset_id,
     is_partner_asset,
 )
@@ -37,8 +38,6 @@ EXTERNAL_MANAGER: Final = "comity_dev_outside"
 materialize.
 """
 _IO_MANAGER_METADATA_KEY: Final = "dagster/io_manager_key"
-_STUB: Final = "dagster/auto_created_stub_asset"
-"""The metadata key with which Dagster marks an asset that appears only in `deps`."""
 
 SAMPLES_MANAGER: Final = "comity_samples"
 """The key of the IO manager that reads sample data."""
@@ -135,7 +134,7 @@ def _rename_external_assets(
     # Resolve the graph before changing anything, because Dagster needs all definitions to find the assets that appear
     # only in `deps`.
     graph = definitions.resolve_asset_graph()
-    stub_keys = [key for key in graph.external_asset_keys if _STUB in graph.get(key).metadata]
+    stub_keys = [key for key in graph.external_asset_keys if STUB_KEY in graph.get(key).metadata]
     yield from (rename_external_spec(dg.AssetSpec(key)) for key in sorted(stub_keys))
     for asset in definitions.assets or ():
         if isinstance(asset, dg.SourceAsset):

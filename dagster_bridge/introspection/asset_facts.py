@@ -38,6 +38,8 @@ ASSET_KEY: Final = "comity/asset"
 SHARED_KEY: Final = "comity/shared"
 """Metadata on a partner's asset, set by `partner_assets`. Indicates that the partner shares the asset through its
 node."""
+STUB_KEY: Final = "dagster/auto_created_stub_asset"
+"""The metadata key with which Dagster marks an asset that appears only in `deps`."""
 DEV_READ_ONLY_KEY: Final = "comity/set_apart"
 """Internal. Marks an asset that a development run only reads, and that has been given a `comity/asset` ID that no
 policy covers."""

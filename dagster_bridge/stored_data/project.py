@@ -17,6 +17,7 @@ from comity.dagster_bridge.gate.lost_writes import LostWrites, collect_write_evi
 from comity.dagster_bridge.gate.output_stores import find_declared_location
 from comity.dagster_bridge.introspection.asset_facts import (
     ASSET_KEY,
+    STUB_KEY,
     get_asset_id,
     get_asset_id_from_graph,
     get_subject_column,
@@ -30,6 +31,7 @@ from comity.dagster_bridge.introspection.column_facts import (
     may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.dbt_tables import DbtTables
+from comity.dagster_bridge.introspection.descriptions import read_asset_description
 from comity.dagster_bridge.introspection.export_detection import collect_export_hints
 from comity.dagster_bridge.introspection.instance import find_finished_runs, open_project_instance
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
@@ -45,6 +47,7 @@ from comity.dagster_bridge.stored_data.loaded_partitions import (
 from comity.node.client import (
     ColumnAnnotationSpec,
 )
+from comity.node.client.descriptions import AssetDescription
 from comity.node.client.stored_data_schemas import (
     WriteEvidence,
 )
@@ -173,6 +176,10 @@ class DagsterProject(StoredProject):
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         metadata = self._nodes[name].metadata
         return build_column_annotations(metadata), is_traced_from_sql(metadata)
+
+    def read_description(self, name: str) -> AssetDescription | None:
+        node = self._nodes[name]
+        return None if STUB_KEY in node.metadata else read_asset_description(node)
 
     def hash_model_code(self, name: str) -> str:
         return hash_dbt_model_code(self._nodes[name].metadata)

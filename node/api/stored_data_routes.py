@@ -21,6 +21,7 @@ from comity.node.client.adoption_schemas import (
     LatestRecordsRequest,
     LatestRecordsResponse,
 )
+from comity.node.client.descriptions import AssetDescription
 from comity.node.client.model_lineage import ModelLineage, ModelLineageRequest
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
@@ -28,6 +29,7 @@ from comity.node.client.step_schemas import ReadRequest, RefusalRequest
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.descriptions import save_description
 from comity.node.derived_state.inspected_relations import collect_known_relations
 from comity.node.derived_state.model_lineage import find_model_lineage, save_model_lineage
 from comity.node.derived_state.relations import RelationIndex
@@ -125,22 +127,28 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
 
 @routes.post("/model-lineage", list[ModelLineage])
 async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest) -> Response:
-    """Save and look up the column lineage of dbt models' compiled SQL. A worker of a preview can only look it up."""
+    """Save and look up dbt models' column lineage, and save assets' descriptions. A preview can save nothing."""
     await at.authorize_request(RefusalRequest("", "", [], ""))
     _require_request_size(body.assets)
     _require_request_size(body.traced)
+    _require_request_size(body.descriptions)
     realm = await at.service.call(get_default_environment, at.core)
 
-    def save(lineage: ModelLineage) -> None:
-        is_valid = lineage.asset.isprintable() and len(lineage.asset) <= NAME_BYTES_MAX
-        if is_valid and at.is_in_scope(ReadRequest("", lineage.asset, "", 0, realm=realm)):
-            save_model_lineage(at.core, lineage)
+    def save(entry: ModelLineage | AssetDescription) -> None:
+        is_valid = entry.asset.isprintable() and len(entry.asset) <= NAME_BYTES_MAX
+        if is_valid and at.is_in_scope(ReadRequest("", entry.asset, "", 0, realm=realm)):
+            if isinstance(entry, ModelLineage):
+                save_model_lineage(at.core, entry)
+            else:
+                save_description(at.core, entry)
 
     def find(asset: str) -> ModelLineage | None:
         is_in_scope = asset.isprintable() and at.is_in_scope(ReadRequest("", asset, "", 0))
         return find_model_lineage(at.core, asset) if is_in_scope else None
 
-    await run_generator_incrementally(at.service, _map_incrementally(save, body.traced))
+    for entries in (body.traced, body.descriptions):
+        if entries and body.realm in ("", realm):
+            await run_generator_incrementally(at.service, _map_incrementally(save, entries))
     found = await run_generator_incrementally(at.service, _map_incrementally(find, body.assets))
     return build_json_response(list(filter(None, found)))
 

@@ -1,19 +1,24 @@
-"""The types and the client with which a dbt step saves and fetches the column lineage of its models' compiled SQL."""
+"""The types and the client with which steps save and fetch dbt models' column lineage, and save descriptions."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
+from comity.node.client.descriptions import COLUMN_CHARS_MAX, AssetDescription
 from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX
 
 LINEAGE_BYTES_MAX: Final = 1_048_576
 """The size at which a request is sent, and above which a model's lineage isn't remembered."""
+SHORT_DESCRIPTION_CHARS_MAX: Final = 60
+"""The length of a column's description if a table's descriptions would otherwise exceed `LINEAGE_BYTES_MAX`."""
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +43,37 @@ class ModelLineage:
 
 @dataclass(frozen=True, slots=True)
 class ModelLineageRequest:
-    """The assets whose lineage to return, and the lineage to save. The node ignores assets outside a worker's scope."""
+    """The assets whose lineage to return, and what to save. The node ignores assets outside a worker's scope."""
 
     assets: list[str] = field(default_factory=list[str])
     traced: list[ModelLineage] = field(default_factory=list[ModelLineage])
+    descriptions: list[AssetDescription] = field(default_factory=list[AssetDescription])
+    realm: str = ""
+    """The caller's environment. The node saves nothing from an environment other than its default one."""
+
+
+def _iter_batches(items: Iterable[T]) -> Iterator[list[T]]:
+    batch: list[T] = []
+    batch_bytes = 0
+    for item in items:
+        if (size := len(msgspec.json.encode(item))) <= LINEAGE_BYTES_MAX:
+            batch.append(item)
+            batch_bytes += size
+        if batch_bytes >= LINEAGE_BYTES_MAX or len(batch) == PARTITIONS_PER_REQUEST_MAX:
+            yield batch
+            batch = []
+            batch_bytes = 0
+    if batch:
+        yield batch
+
+
+def _fit_description(description: AssetDescription) -> AssetDescription:
+    """Shorten a description until it can be sent, because the node would otherwise keep an outdated one."""
+    for chars_max in (COLUMN_CHARS_MAX, SHORT_DESCRIPTION_CHARS_MAX):
+        description = description.truncate(chars_max)
+        if len(msgspec.json.encode(description)) <= LINEAGE_BYTES_MAX:
+            return description
+    return AssetDescription(description.asset, description.text)
 
 
 class ModelLineageClient(StoredDataClient):
@@ -54,18 +86,12 @@ class ModelLineageClient(StoredDataClient):
         return found
 
     def save_lineage(self, models: Sequence[ModelLineage]) -> None:
-        batch: list[ModelLineage] = []
-        batch_bytes = 0
-        for model in models:
-            if (size := len(msgspec.json.encode(model))) <= LINEAGE_BYTES_MAX:
-                batch.append(model)
-                batch_bytes += size
-            if batch_bytes >= LINEAGE_BYTES_MAX or len(batch) == PARTITIONS_PER_REQUEST_MAX:
-                self._send(ModelLineageRequest(traced=batch))
-                batch = []
-                batch_bytes = 0
-        if batch:
+        for batch in _iter_batches(models):
             self._send(ModelLineageRequest(traced=batch))
+
+    def save_descriptions(self, descriptions: Iterable[AssetDescription], realm: str) -> None:
+        for batch in _iter_batches(map(_fit_description, descriptions)):
+            self._send(ModelLineageRequest(descriptions=batch, realm=realm))
 
     def _send(self, request: ModelLineageRequest) -> list[ModelLineage]:
         return self._post("/v1/model-lineage", request, list[ModelLineage])

@@ -19,6 +19,7 @@ from comity.node.derived_state.stopped_steps import StoppedStep
 from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import (
     DatasetRow,
+    DescriptionRow,
     FileCheckRow,
     ModelLineageRow,
     NodeRow,
@@ -103,9 +104,9 @@ def _merge_returned_columns(
     return max(moved, existing, key=lambda row: (decode_returned_columns(row).has_result, row.at))
 
 
-def _merge_lineage(
-    _core: CoalitionCore, existing: ModelLineageRow, moved: ModelLineageRow
-) -> ModelLineageRow:
+def _keep_newer(
+    _core: CoalitionCore, existing: ModelLineageRow | DescriptionRow, moved: ModelLineageRow | DescriptionRow
+) -> NodeRow:
     return max(moved, existing, key=lambda row: row.at)
 
 
@@ -133,7 +134,8 @@ MERGE_RULES: Final[dict[type[NodeRow], tuple[int, Callable[[CoalitionCore, Any, 
     VersionFactsRow: (3, _merge_facts),
     DatasetRow: (3, _merge_locations),
     ReturnedColumnsRow: (2, _merge_returned_columns),
-    ModelLineageRow: (1, _merge_lineage),
+    ModelLineageRow: (1, _keep_newer),
+    DescriptionRow: (1, _keep_newer),
     StoppedStepRow: (2, _merge_stops),
 }
 """For each kind of row, the number of fields in its key, and the function that merges two rows with the same key."""

@@ -270,6 +270,16 @@ class ModelLineageRow(NodeRow, frozen=True):
     lineage: bytes
 
 
+class DescriptionRow(NodeRow, frozen=True):
+    """The latest `AssetDescription` of an asset, as JSON. See `node/derived_state/descriptions.py`."""
+
+    table = "descriptions"
+    protects_data = False
+    asset: str
+    at: int
+    description: bytes
+
+
 class StoppedStepRow(NodeRow, frozen=True):
     """One day's stops of one kind, as JSON. See `node/derived_state/stopped_steps.py`.
 

@@ -34,6 +34,7 @@ from comity.steps.lifecycle.errors import NodeUnavailable, StepDeferred, StepErr
 from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.descriptions import send_descriptions
 from comity.steps.node_access.node_location import create_node_client
 from comity.steps.node_access.retrying_client import RetryingClient
 
@@ -79,6 +80,7 @@ class GovernedRun:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:
                 stack.enter_context(step.client.summarize_warnings())
+                stack.callback(self._save_descriptions, step)
                 stack.callback(self._save_lineage, step)
                 stack.callback(self._report_stops, step)
                 self._start(step)
@@ -184,6 +186,10 @@ class GovernedRun:
         RefusalReporter(step.client, step.request, self._models).report_model(name)
         if (result := self._models.get_build_result(name)) and result.returned is not None:
             send_audit_column_report(step.client, step.request, result.returned)
+
+    def _save_descriptions(self, step: StepLifecycle) -> None:
+        descriptions = map(self._task.project.read_description, list(self._written))
+        send_descriptions(step.client, descriptions, step.response.apart)
 
     def _save_lineage(self, step: StepLifecycle) -> None:
         if not step.response.in_audit_mode:

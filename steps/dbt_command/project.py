@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import ColumnAnnotationSpec, OutputSpec, SourceManifest
+from comity.node.client.descriptions import AssetDescription
 from comity.node.client.export_detection import detect_export, get_dbt_folder
 from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.step_schemas import replace_column_sources
@@ -20,6 +21,7 @@ from comity.node.sql_tracing.dbt_manifest import (
     list_dbt_tables,
     may_retain_older_rows,
     read_dbt_columns,
+    unquote_column,
 )
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.dbt_sources import DbtSources
@@ -84,6 +86,14 @@ class DbtProject:
 
     def read_columns(self, name: str) -> DbtColumns:
         return self.tables[self.ids[name]].load_columns()
+
+    def read_description(self, name: str) -> AssetDescription:
+        node = self.get_node(name)
+        columns = {
+            unquote_column(column): entry.get("description") or ""
+            for column, entry in node.get("columns", {}).items()
+        }
+        return AssetDescription(name, node.get("description") or "", columns)
 
     def build_output_spec(self, name: str, remembered: ModelLineage | None = None) -> OutputSpec:
         """Describe a model. Forecasting its lineage is slow, so that is skipped if `remembered` is of the same code."""

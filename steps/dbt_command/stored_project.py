@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client import ColumnAnnotationSpec
+from comity.node.client.descriptions import AssetDescription
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.node.client.version_responses import AdoptionReport, InspectionReport, SkippedAsset
@@ -126,6 +127,9 @@ class _StoredDbtProject(StoredProject):
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         columns = self._project.read_columns(name)
         return build_annotations(columns), columns.is_traced
+
+    def read_description(self, name: str) -> AssetDescription | None:
+        return self._project.read_description(name) if name in self._project.models else None
 
     def hash_model_code(self, name: str) -> str:
         return hash_model_code(self._project.manifest, self._project.ids[name])

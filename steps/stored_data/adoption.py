@@ -30,6 +30,7 @@ from comity.steps.evidence.measurement import measure_context
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, format_reasons, request_decision
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.descriptions import send_descriptions
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion
 from comity.steps.stored_data.project import (
@@ -67,6 +68,8 @@ class _Adoption:
     violations: list[InspectionResult] = field(default_factory=list[InspectionResult])
     """The partitions whose rows violate their permit, which the node displays as it would after an inspection."""
     not_adoptable: set[str] = field(default_factory=set[str])
+    to_describe: set[str] = field(default_factory=set[str])
+    """The assets that have a current record, unless another project wrote that version."""
 
     def skip(self, selected: SelectedPartition, reason: str, *, kind: str = "") -> None:
         """Add a partition to the report as skipped. An asset gets one entry for each `kind`, with the first reason."""
@@ -158,6 +161,8 @@ class _Adoption:
             self.skip(selected, selected.problem)
         else:
             self.report["known"] += 1
+            if selected.record.is_adopted or not selected.asset.is_external:
+                self.to_describe.add(selected.asset.name)
 
     def _describe_candidate(self, selected: SelectedPartition) -> AdoptionCandidate:
         asset, stored, record = selected.asset, selected.stored, selected.record
@@ -229,6 +234,7 @@ class _Adoption:
             if checked
             for result in self._record(lifecycle, asset, checked)
         ]
+        self.to_describe.update(asset.name for asset, checked in by_asset.items() if checked)
         self.project.records.report_inspections(results)
 
     def _check_rows(self, lifecycle: StepLifecycle, selected: SelectedPartition) -> MeasuredVersion:
@@ -366,6 +372,8 @@ def adopt_project(project: StoredProject, say: Callable[[str], None]) -> Adoptio
         except DENIAL_ERRORS as exc:
             for selected in batch:
                 adoption.skip(selected, str(exc))
+    descriptions = map(project.read_description, sorted(adoption.to_describe))
+    send_descriptions(project.client, filter(None, descriptions), project.records.realm)
     project.records.report_inspections(adoption.violations)
     return adoption.finish_report()
 

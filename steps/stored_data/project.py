@@ -24,6 +24,7 @@ from comity.node.client import (
 )
 from comity.node.client.adoption_schemas import InspectionResult, LatestRecord, RememberedExport
 from comity.node.client.connections import resolve_outage_wait
+from comity.node.client.descriptions import AssetDescription
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
 from comity.node.client.version_responses import SkippedAsset
@@ -204,6 +205,10 @@ class StoredProject(ABC):
     @abstractmethod
     def read_column_lineage(self, name: str) -> tuple[Sequence[ColumnAnnotationSpec], bool]:
         """Return an asset's column annotations, and whether its SQL shows the sources of all of its columns."""
+
+    @abstractmethod
+    def read_description(self, name: str) -> AssetDescription | None:
+        """Return an asset's description, or `None` if the project only refers to the asset."""
 
     @abstractmethod
     def hash_model_code(self, name: str) -> str:
