@@ -24,6 +24,7 @@ from comity import __version__
 from comity.gossip.gossip import build_coalition_topic
 from comity.gossip.transport import RequestHandler
 from comity.node.agents.runners import RunnerManager
+from comity.node.agents.unreadable_tables import UnreadableTables
 from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.leases import LeaseQueue
@@ -672,6 +673,10 @@ class _Node:
         return RunnerManager(self.directory.home, self.directory.config)
 
     @cached_property
+    def unreadable_tables(self) -> UnreadableTables:
+        return UnreadableTables(int(self.directory.home.config.stat().st_mtime))
+
+    @cached_property
     def site(self) -> Site:
         return Site(self.runners, self.nursery)
 
@@ -707,6 +712,7 @@ class _Node:
             self.site,
             self.sharing,
             self.leases,
+            self.unreadable_tables,
         )
         return RequestContext(service, dependencies)
 

@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from msgspec import UNSET
+
 from comity.attestation.evaluation.claims import collect_outcome_causes, find_permitted_partition
 from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import QueryTable, find_agent_table, format_sql_table_name
@@ -37,7 +39,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import expand_authority_classes
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.cause_display import select_causes_to_display
+from comity.node.derived_state.descriptions import find_description
 from comity.node.derived_state.revocations import compute_credential_state
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.drafting.deciding_coalitions import InputVersion
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.views import lineage as ancestry
@@ -120,6 +124,7 @@ def build_agent_table(agent: Agent, table: QueryTable, response: ExplainResponse
     """Describe a table for an agent, listing the columns that the agent may read.
 
     The list includes columns that will become readable once a requirement, such as an approval, is met.
+    Descriptions are included only if the agent may read the table now.
     """
     outputs = (
         *response.outputs,
@@ -130,7 +135,7 @@ def build_agent_table(agent: Agent, table: QueryTable, response: ExplainResponse
     )
     core, newest = table.get_latest_record()
     states = [state for _, record in table.list_records() if (state := record.header.governance) is not None]
-    return AgentTable(
+    entry = AgentTable(
         asset=format_local_asset_name(core, table.asset),
         table=format_sql_table_name(core, table.asset),
         outcome=to_tool_outcome(response),
@@ -143,6 +148,20 @@ def build_agent_table(agent: Agent, table: QueryTable, response: ExplainResponse
         age_s=max(0, core.clock.now() - newest.header.at),
         needs=list_unmet_requirements(agent, response, [extract]),
     )
+    return (
+        _add_descriptions(core, table, entry) if columns and response.outcome in PERMITTED_OUTCOMES else entry
+    )
+
+
+def _add_descriptions(core: CoalitionCore, table: QueryTable, entry: AgentTable) -> AgentTable:
+    description, recorded = find_description(core, table.asset), set(table.list_columns())
+    # A database may change the case of a name, but a withheld column's description must not go to a similar name.
+    folded = {name.casefold(): text for name, text in description.columns.items() if name not in recorded}
+    columns: list[AgentColumn] = []
+    for column in entry.columns:
+        text = description.columns.get(column.name) or folded.get(column.name.casefold())
+        columns.append(replace(column, description=Cell(text)) if text else column)
+    return replace(entry, columns=columns, description=Cell(description.text) if description.text else UNSET)
 
 
 def with_column_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:

@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.runners import RunnerManager
+from comity.node.agents.unreadable_tables import UnreadableTables
 from comity.node.api.leases import LeaseQueue
 from comity.node.api.operations import FromRequest, OperationGroup
 from comity.node.api.request_coalition import select_core_by_name, select_core_by_subject
@@ -94,6 +95,7 @@ class ApiDependencies:
         site: The component that responds to pooled queries.
         sharing: The service that stores the files of shared assets.
         leases: The leases that dbt steps hold or wait for.
+        unreadable_tables: The tables that agents are known to be unable to read.
     """
 
     config: Config
@@ -112,6 +114,7 @@ class ApiDependencies:
     site: Site
     sharing: ShareService
     leases: LeaseQueue
+    unreadable_tables: UnreadableTables
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """Reads and counts the results of `comity inspect`, which `node/intents/execution/inspection_results.py` stores.
 
-A result is a pipeline's unsigned claim. It is only displayed, and never opens or closes a gap, so that a worker can
-neither block nor launder an asset. It applies until its partition gets another version.
+A result is a pipeline's unsigned claim. It is displayed, and can remove a table from the list that agents see. It never
+opens or closes a gap, so that a worker can neither block nor launder an asset. It applies until its partition gets
+another version.
 """
 
 from __future__ import annotations
