@@ -23,9 +23,10 @@ from comity.node.agents.permits import (
     StaleDecisionError,
     authorize_extract_access,
 )
+from comity.node.agents.response_limits import fit_query_response
 from comity.node.agents.tables import TABLES_MAX, QueryTable
 from comity.node.api import step_requests
-from comity.node.api.agent_catalog import CatalogCall, JobError
+from comity.node.api.agent_catalog import CatalogCall, JobError, list_table_notes
 from comity.node.api.context import RequestContext, fetch_lineage
 from comity.node.client import agent_schemas as forms
 from comity.node.client.agent_schemas import (
@@ -126,6 +127,11 @@ def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
         ) from exc
 
 
+def _get_size_limit(tool_arguments: forms.QueryArguments | forms.MakeArguments) -> int:
+    is_large = isinstance(tool_arguments, forms.QueryArguments) and tool_arguments.rows > forms.ROWS_DEFAULT
+    return forms.BYTES_MAX if is_large else forms.BYTES_DEFAULT
+
+
 @dataclass(frozen=True, kw_only=True)
 class _ToolCall(CatalogCall):
     """One tool call from an agent. Each tool is implemented by the method of the same name."""
@@ -215,6 +221,8 @@ class _ToolCall(CatalogCall):
             return AssetsToolResponse(
                 outcome=next(outcome for outcome in order if outcome in outcomes),
                 tables=agent_tables,
+                cut=any(table.more_columns for table in agent_tables),
+                message=" ".join(list_table_notes(agent_tables)),
                 because=deduplicate_by_json(
                     r for part, _ in parts for r in tool_responses.list_decision_reasons(part)
                 ),
@@ -497,8 +505,7 @@ class _ToolCall(CatalogCall):
         job = QueryJob(tool_arguments.sql, extract, described, names, outdated=outdated)
         if isinstance(tool_arguments, forms.QueryArguments):
             rows = min(tool_arguments.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
-            size = forms.BYTES_MAX if tool_arguments.rows > forms.ROWS_DEFAULT else forms.BYTES_DEFAULT
-            job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
+            job = msgspec.structs.replace(job, rows=rows, rows_bytes=_get_size_limit(tool_arguments))
         return job
 
     def _build_authorized_rows_response(
@@ -514,6 +521,6 @@ class _ToolCall(CatalogCall):
     def _build_result_response(
         self, job_result: JobResult, tables: list[QueryTable], asset: str, response: StepResponse
     ) -> ToolResponse:
-        return self._add_decision_to_response(
-            tool_responses.build_result_response(self.agent, job_result, tables, asset), response
-        )
+        result = tool_responses.build_result_response(self.agent, job_result, tables, asset)
+        bytes_max = _get_size_limit(_parse_arguments(self.request.tool, self.request.arguments))
+        return self._add_decision_to_response(fit_query_response(result, bytes_max), response)

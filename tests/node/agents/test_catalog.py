@@ -105,6 +105,7 @@ def test_every_column_of_a_wide_table_can_be_listed(node, agent):
     assert first["tables"][0]["columns"][0]["description"]["cell"].endswith(TRUNCATION_MARKER)
     explained = agent.call_tool("explain", sql="FROM wide.a, wide.b")
     assert [bool(table["more_columns"]) for table in explained["tables"]] == [True, False]
+    assert explained["cut"]
     second = agent.call_tool("assets", containing="wide/", after=first["after"])
     assert [table["asset"] for table in second["tables"]] == ["wide/b"]
 
@@ -115,6 +116,16 @@ def test_every_column_of_a_wide_table_can_be_listed(node, agent):
         seen += [column["name"] for column in pages[-1]["tables"][0]["columns"]]
     assert seen == names
     assert max(len(json.dumps(page)) for page in pages) < BYTES_DEFAULT + ENVELOPE_BYTES
+
+
+def test_column_list_counts_toward_the_limit_of_a_query(agent):
+    sql = f"SELECT {', '.join(f'range AS c{number}' for number in range(1_000))} FROM range(5)"
+    result = agent.call_tool("query", sql=sql)
+    assert result["cut"]
+    assert len(json.dumps(result)) < BYTES_DEFAULT + ENVELOPE_BYTES
+    assert {len(row) for row in result["rows"]} == {len(result["columns"])}
+    full = agent.call_tool("query", sql=sql, rows=1_000)
+    assert (full["cut"], len(full["columns"]), len(full["rows"])) == (False, 1_000, 5)
 
 
 def test_names_only_listing_is_paged_and_starts_no_runner(node, monkeypatch):

@@ -209,7 +209,7 @@ def test_query_returns_values_without_precision_loss(clinic: Clinic) -> None:
         ("FROM range(4)", 3, 3, "more than 3 rows"),
         ("FROM range(9000000000000)", 3, 3, "more than 3 rows"),
         ("SELECT repeat('x', 9000) FROM range(500)", 500, 116, "exceed 1048576 bytes"),
-        ("SELECT repeat('x', 300) FROM range(500)", 200, 127, "set `rows` above 200"),
+        ("SELECT repeat('x', 300) FROM range(500)", 200, 126, "set `rows` above 200"),
         ("SELECT repeat('x', 20000)", 1, 1, "exceeds 10000 characters"),
     ],
 )
