@@ -437,6 +437,13 @@ class _ToolCall(CatalogCall):
                 raise StaleDecisionError
 
         extract, extract_tables = await self._obtain_extract_decision(tables, parsed.context, deadline)
+        if extract.answer.outcome in PERMITTED_OUTCOMES and len(extract.answer.outputs) < len(extract_tables):
+            # The permit omits a refused table, which may belong only to an earlier statement.
+            if len(extract_tables) > len(tables):
+                self.outdated.append(extract.answer.intent)
+                raise StaleDecisionError
+            extract = PermittedStep(extract.form, replace(extract.answer, outcome="refuse", outputs=[]))
+            request.opens = False
         if tables and extract.answer.outcome not in PERMITTED_OUTCOMES:
             return await self._call_on_worker_thread(
                 self._add_decision_to_response, QueryToolResponse(), extract.answer

@@ -90,7 +90,10 @@ def test_explain_predicts_the_outcome_of_a_join_with_a_refused_table():
         for name in ("teams", "salaries"):
             write_asset_version(node, name, {name: [1]})
         agent = create_agent(node)
-        assert agent.call_tool("explain", sql="FROM teams, salaries")["outcome"] == "refuse"
+        for tool in ("explain", "query", "query"):
+            result = agent.call_tool(tool, sql="FROM teams, salaries")
+            assert (result["outcome"], result["because"][0]["code"]) == ("refuse", "salaries")
+        assert agent.query_rows("FROM teams") == [(1,)]
         assert agent.call_tool("assets", names_only=True)["names"] == ["teams"]
 
 
