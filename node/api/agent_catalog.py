@@ -200,10 +200,16 @@ class CatalogCall(PermittedCall):
     async def _complete_entries(self, page: _Page) -> list[forms.AgentTable]:
         """Return a page's entries with their column types, and end the page earlier if they then don't fit."""
         found = await self._read_column_types([listed.lookup for listed in page.tables if listed.lookup])
-        entries = [
-            tool_responses.with_column_types(listed.entry, found.types.get(listed.table.asset, {}))
-            for listed in page.tables
-        ]
+        entries: list[forms.AgentTable] = []
+        for listed in page.tables:
+            if code := found.unreadable.get(listed.table.asset):
+                await self._call_on_worker_thread(self._record_read, listed.table, code)
+                if await self._call_on_worker_thread(self._find_unreadable_reason, listed.table):
+                    page.unreadable.append(listed.entry.asset)
+                    continue
+            entries.append(
+                tool_responses.with_column_types(listed.entry, found.types.get(listed.table.asset, {}))
+            )
         fitting = take_fitting(entries, forms.BYTES_DEFAULT)
         if len(fitting) < len(entries):
             page.after = fitting[-1].asset

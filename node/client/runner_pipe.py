@@ -277,6 +277,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
         detail: the database's error message, for the AI agent that sent the query.
         private: error details for people only, which may include file names.
         types: the column types, keyed by asset and then by column.
+        unreadable: the error code of each asset whose types could not be read, if a query would fail in the same way.
         context: the measurement of the runner's code and packages.
         walls: the mechanisms that confine the sandbox.
         worn: whether the subprocess should be replaced. The sandbox sets this when it is near a limit. The runner sets
@@ -295,6 +296,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
     worn: bool = False
     columns: list[tuple[str, str]] = []
     types: dict[str, dict[str, str]] = {}
+    unreadable: dict[str, str] = {}
     notes: list[ColumnAnnotationSpec] = []
     rows: list[list[Any]] = []
     cut: str = ""

@@ -205,21 +205,26 @@ class Runner:
 
     def _describe_tables(self, job: DescribeJob) -> JobResult:
         deadline, by_asset = time.monotonic() + DESCRIBE_TIMEOUT_S, dict[str, dict[str, str]]()
+        unreadable: dict[str, str] = {}
         with self._open_sources() as sources:
             for description in job.tables:
                 asset = description.table.asset
                 cached_description, types = self._types.get(asset, (None, dict[str, str]()))
                 if cached_description != description or not types:
                     types = {}
-                    # Ignore errors here. A query on the table will report what is wrong with it.
+                    # Ignore other errors, such as a missing key, because a query may still succeed.
                     with (
                         suppress(Exception, SystemExit),
                         tempfile.TemporaryDirectory(dir=self._folder) as folder,
                     ):
                         if time.monotonic() < deadline:
-                            types = infer_column_types(description, self._client, sources, Path(folder))
+                            try:
+                                types = infer_column_types(description, self._client, sources, Path(folder))
+                                unreadable |= {} if types else {asset: "data_unreadable"}
+                            except UnwritableError as exc:
+                                unreadable[asset] = exc.cause.code
                 self._types[asset], by_asset[asset] = (description, types), types
-        return JobResult(types=by_asset)
+        return JobResult(types=by_asset, unreadable=unreadable)
 
     def _call_sandbox(self, extra_s: float = 0.0, **job: Any) -> JobResult:
         seconds = self._settings.seconds

@@ -175,6 +175,15 @@ def test_type_error_hides_a_table_only_from_the_agent_that_got_it(node, agent):
     assert (is_offered(agent, "mixed"), is_offered(create_agent(node), "mixed")) == (False, True)
 
 
+def test_failed_type_lookup_hides_a_table(node, agent):
+    write_asset_version(node, "looked_up/fine", {"a": [1]})
+    write_asset_version(node, "looked_up/missing", {"a": [2]}).unlink()
+    write_asset_version(node, "looked_up/mixed", CLASHING_COLUMNS)
+    tables = agent.call_tool("assets", containing="looked_up/")["tables"]
+    assert [table["asset"] for table in tables] == ["looked_up/fine"]
+    assert not any(is_offered(agent, f"looked_up/{name}") for name in ("missing", "mixed"))
+
+
 def test_inspection_hides_a_table_until_a_query_or_new_settings(harness, node, agent):
     for name in ("edited", "relocated"):
         write_asset_version(node, name, {"a": [1]})
