@@ -46,7 +46,7 @@ class FakeDbtAdapter:
         node = SimpleNamespace(
             **dict.fromkeys(("unique_id", "resource_type", "database", "schema", "alias"), "model"),
             language="sql",
-            depends_on=None,
+            depends_on=SimpleNamespace(nodes=[], macros=[]),
             compiled_code=sql,
             raw_code=sql,
             config=FakeModelConfig(settings),

@@ -97,7 +97,7 @@ class Warehouse:
             database="memory",
             schema="main",
             alias="b",
-            depends_on=SimpleNamespace(nodes=["model.a.a"]),
+            depends_on=SimpleNamespace(nodes=["model.a.a"], macros=[]),
         )
         context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
         plan = DbtPlan(
