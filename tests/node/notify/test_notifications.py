@@ -298,8 +298,7 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
             assert [cause["message"] for cause in at_south["causes"]] == [words["dpo"]]
             assert at_south["page"].endswith(f"/#/intent/{asked.intent}")
             assert at_south["text"].endswith(f" {at_south['page']}")
-            assert said["text"].split("`")[1::2][::2] == [f"{NORTH}/pooled", "approval"]
-            assert f"comity why {asked.intent}" in said["text"]
+            assert said["text"].split("`")[1::2][-2:] == ["approval", f"comity why {asked.intent}"]
             create_key(place / "own.pem")
             held_by = await issue_browser_credential(
                 south, place, json.loads((place / "own.pub.json").read_text())
