@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import sys
 import time
 from pathlib import Path
@@ -48,6 +49,13 @@ _INTEGERS: Final = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
 _NUMBERS: Final = frozenset({"BOOLEAN", "FLOAT", "DOUBLE", *_INTEGERS, *(f"U{size}" for size in _INTEGERS)})
 _NON_TEXT_TYPE_PREFIXES: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
 """The prefixes of the SQL types whose values can't contain free text."""
+_MICROSECOND_TYPES: Final = {"TIMESTAMP_NS": "TIMESTAMP", "TIMESTAMPTZ_NS": "TIMESTAMPTZ"}
+_NANOSECOND_ERROR: Final = re.compile(r"Binder Error: .*\bTIMESTAMP(TZ)?_NS\b")
+_MISSING_COLUMN_ERROR: Final = re.compile(
+    r"Binder Error: (Referenced (column|table) |Column .* (not found|does not exist)|No matching columns"
+    r"|.* does not have a column named )"
+)
+"""Matches DuckDB's errors about a missing column. In `buyer.email`, it takes the missing `buyer` for a table."""
 
 
 class Sandbox:
@@ -65,26 +73,29 @@ class Sandbox:
             "allow_community_extensions": False,
             "python_enable_replacements": False,
         }
-        self._views: list[Any] = []
+        self._views: list[Any] | None = []
         self._database = self._create_database([])
 
-    def _create_database(self, views: list[Any]) -> Any:
-        """Create a locked-down database with the given views, each a pair of name parts and Parquet files."""
+    def _create_database(self, views: list[Any], *, in_microseconds: bool = False) -> Any:
+        """Create a locked-down database with the given views, each a pair of name parts and Parquet files.
+
+        With `in_microseconds`, a nanosecond timestamp column gets a microsecond type if no value would change.
+        """
         database = duckdb.connect(config=self._settings)
         database.execute("SET TimeZone = 'UTC'")
         for parts, files in views:
             *qualifiers, _ = names = [quote_identifier(part) for part in parts]
             if len(qualifiers) > 1 and parts[0].lower() != "memory":
                 database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {qualifiers[0]}")
-            if qualifiers:
-                database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(qualifiers)}")
+            for depth in range(2 if len(qualifiers) > 1 else 1, len(names)):
+                database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(qualifiers[:depth])}")
             read = (
                 f"read_parquet([{', '.join(map(quote_literal, files))}], union_by_name = true,"
                 " hive_partitioning = false)"
             )
-            database.execute(
-                f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {read_select_list(files)} FROM {read}"
-            )
+            query = f"SELECT {read_select_list(files)} FROM {read}"
+            query = _cast_to_microseconds(database, query) if in_microseconds else query
+            database.execute(f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS {query}")
         paths = [*(file for _, files in views for file in files), self._work_folder / RESULT_FILE]
         database.execute(f"SET allowed_paths = [{', '.join(map(quote_literal, paths))}]")
         database.execute("SET enable_external_access = false")
@@ -98,6 +109,12 @@ class Sandbox:
         parsed = json.loads(text)
         if parsed.get("error_type") == "parser":
             raise StatementError("sql_wrong", "Cannot parse the SQL.", parsed["error_message"])
+        if parsed["error"] and _is_explain(sql):
+            raise StatementError(
+                "not_a_query",
+                "EXPLAIN is not supported, so query plans are not available. To see what the policy would"
+                " allow a query to read, pass the SELECT statement to the `explain` tool.",
+            )
         if parsed["error"]:
             raise StatementError(
                 "not_a_query",
@@ -137,7 +154,7 @@ class Sandbox:
             return {"names": names}
         if views != self._views:
             self._database, self._views = self._create_database(views), views
-        columns = self._describe_columns(f"query({quote_literal(sql)})")
+        columns = self._describe_result(sql, views)
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"The result exceeds the limit of {COLUMNS_MAX} columns.")
         response: dict[str, Any] = {"columns": columns}
@@ -157,6 +174,18 @@ class Sandbox:
             traced = zip(result, trace_statement_sources(sql, result, table_columns), strict=True)
             response["notes"] = [{"name": name, "sources": read} for name, read in traced]
         return response
+
+    def _describe_result(self, sql: str, views: list[Any]) -> list[tuple[str, str]]:
+        """Describe a query's result, using microsecond timestamps if DuckDB lacks a function for nanosecond ones."""
+        try:
+            return self._describe_columns(f"query({quote_literal(sql)})")
+        except duckdb.BinderException as exc:
+            if not _NANOSECOND_ERROR.match(str(exc)):
+                raise
+        # Forget the views, so that the next query gets the original types again.
+        self._views = None
+        self._database = self._create_database(views, in_microseconds=True)
+        return self._describe_columns(f"query({quote_literal(sql)})")
 
     def _describe_columns(self, table: str) -> list[tuple[str, str]]:
         """Return the name and type of each column of a table expression. DuckDB makes duplicate names unique."""
@@ -206,6 +235,23 @@ class Sandbox:
         return {"rows": rows, "cut": truncation_reason}
 
 
+def _is_explain(sql: str) -> bool:
+    # Only newer versions of DuckDB return comments as tokens. The positions count bytes.
+    starts = (start for start, kind in duckdb.tokenize(sql) if kind != duckdb.token_type.comment)
+    return sql.encode()[next(starts, 0) :].lower().startswith(b"explain")
+
+
+def _cast_to_microseconds(database: Any, query: str) -> str:
+    casts: list[str] = []
+    for name, sql_type, *_ in database.execute(f"DESCRIBE {query}").fetchall():
+        if sql_type in _MICROSECOND_TYPES:
+            column = quote_identifier(name)
+            cast = f"{column}::{_MICROSECOND_TYPES[sql_type]}"
+            if not database.execute(f"FROM ({query}) SELECT 1 WHERE {cast} <> {column} LIMIT 1").fetchall():
+                casts.append(f"{cast} AS {column}")
+    return f"SELECT * REPLACE ({', '.join(casts)}) FROM ({query})" if casts else query
+
+
 def _to_json_cell(value: Any, sql_type: str) -> Any:
     if isinstance(value, str):
         return value if sql_type.startswith(_NON_TEXT_TYPE_PREFIXES) else {"cell": value[:CELL_CHARS_MAX]}
@@ -228,7 +274,14 @@ def _run_job_catching_errors(sandbox: Sandbox, job: dict[str, Any], folder: str)
         code, message, detail = "sql_wrong", "The SQL is nested too deeply.", ""
     except (duckdb.Error, ValueError) as exc:
         code, message, detail = "sql_wrong", "The database rejected the query.", str(exc)
-    return {"code": code, "message": message, "detail": detail.replace(folder, "")[:DETAIL_CHARS]}
+        if _NANOSECOND_ERROR.match(detail):
+            message += (
+                " A timestamp has nanoseconds. Use epoch_ns() to keep them, or cast it to TIMESTAMPTZ to"
+                " discard them."
+            )
+    detail = detail.replace(folder, "")[:DETAIL_CHARS]
+    lacks_column = bool(_MISSING_COLUMN_ERROR.match(detail))
+    return {"code": code, "message": message, "detail": detail, "lacks_column": lacks_column}
 
 
 def main(folder: Path, memory_mb: int, cpu_s: int) -> None:

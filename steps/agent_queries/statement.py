@@ -15,6 +15,8 @@ from comity.protocol.errors import ComityError
 
 ALLOWED_TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")
 """The table functions that a query may call. The others read files, run additional SQL, or change settings."""
+_PATH_FUNCTIONS: Final = ("current_setting", "json_serialize_plan", "pg_get_viewdef")
+"""The scalar functions that can return the paths of the node's files."""
 _QUERY_NODE_TYPES: Final = frozenset({"SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE"})
 
 
@@ -47,8 +49,8 @@ def list_referenced_tables(tree: Any) -> list[list[str]]:
     """Return the tables that a query references, excluding CTEs, with each name split into its parts.
 
     Raises:
-        `StatementError`: if the tree contains a statement that is not a query, a SHOW without a query, or a table
-            function that is not in `ALLOWED_TABLE_FUNCTIONS`.
+        `StatementError`: if the tree contains a statement that is not a query, a SHOW without a query, a table
+            function that is not in `ALLOWED_TABLE_FUNCTIONS`, or a function that reveals the node's file paths.
     """
     tables: dict[tuple[str, ...], None] = {}
     for node, cte_names in _walk_syntax_tree(tree):
@@ -67,13 +69,17 @@ def list_referenced_tables(tree: Any) -> list[list[str]]:
                     f" {', '.join(ALLOWED_TABLE_FUNCTIONS)}."
                 )
                 raise StatementError("not_a_query", message)
+        if kind == "FUNCTION" and (name := node["function_name"].lower()) in _PATH_FUNCTIONS:
+            raise StatementError("not_a_query", f"The function {name} is not allowed.")
         if kind == "SHOW_REF" and not node.get("query"):
             raise StatementError(
                 "not_a_query", "SHOW is not allowed. To list the tables, use the `assets` tool."
             )
         if kind == "BASE_TABLE":
             names = (node.get("catalog_name"), node.get("schema_name"), node.get("table_name"))
-            parts = tuple(filter(None, names))
+            # From DuckDB 2.0 on, a name can have more than three parts.
+            path: Sequence[str | None] = node["qualified_name"]["path"] if "qualified_name" in node else names
+            parts = tuple(filter(None, path))
             if len(parts) > 1 or (parts and parts[0].lower() not in cte_names):
                 tables[parts] = None
     return [list(parts) for parts in tables]

@@ -1,0 +1,65 @@
+"""Tests nanosecond timestamps, long table names, and the errors that the sandbox reports for an agent's SQL."""
+
+import duckdb
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from comity.steps.agent_queries.sandbox import Sandbox, _run_job_catching_errors
+
+pytestmark = pytest.mark.slow
+needs_duckdb_2 = pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="needs DuckDB 2.0")
+
+
+@pytest.fixture
+def run(tmp_path):
+    columns = {
+        "micro": pa.array([3], pa.timestamp("us", "UTC")),
+        "whole": pa.array([1_000], pa.timestamp("ns")),
+        "zoned": pa.array([2_000], pa.timestamp("ns", "UTC")),
+        "exact": pa.array([1_001], pa.timestamp("ns")),
+    }
+    pq.write_table(pa.table(columns), tmp_path / "t.parquet")
+    sandbox = Sandbox(tmp_path, 200, 1)
+
+    def run_query(sql, parts=("t",)):
+        job = {"sql": sql, "views": [[list(parts), [str(tmp_path / "t.parquet")]]], "rows": 5}
+        return _run_job_catching_errors(sandbox, job, str(tmp_path))
+
+    return run_query
+
+
+@needs_duckdb_2
+def test_nanosecond_timestamps_can_be_subtracted_without_changing_values(run):
+    sql = "SELECT epoch_us(micro - whole), epoch_us(micro - zoned), epoch_ns(exact) FROM t"
+
+    assert run(sql)["rows"] == [[2, 1, 1_001]]
+    assert run("SELECT whole FROM t")["columns"] == [("whole", "TIMESTAMP_NS")]
+    assert "epoch_ns" in run("SELECT micro - exact FROM t")["message"]
+
+
+def test_only_errors_about_a_missing_column_are_marked(run):
+    for select in ("x", "x.y", "t.x", "* EXCLUDE (x)", "COLUMNS('zz')"):
+        assert run(f"SELECT {select} FROM t")["lacks_column"], select
+    for select in ("micro + micro", "'a'::INT", "nothing()"):
+        assert not run(f"SELECT {select} FROM t")["lacks_column"], select
+
+
+def test_explain_points_to_the_tool(run):
+    assert "`explain`" in run("/* é */ Explain ANALYZE FROM t")["message"]
+    assert "`explain`" not in run("DROP TABLE explain")["message"]
+
+
+def test_functions_that_return_file_paths_are_refused(run):
+    for call in (
+        "system.main.CURRENT_SETTING('allowed_paths')",
+        "json_serialize_plan('FROM t')",
+        "pg_get_viewdef(1)",
+    ):
+        assert run(f"SELECT {call}")["code"] == "not_a_query"
+
+
+@needs_duckdb_2
+def test_a_name_can_have_four_parts(run, tmp_path):
+    assert Sandbox(tmp_path, 200, 1).run_job("FROM a.b.c.d")["names"] == [["a", "b", "c", "d"]]
+    assert run("SELECT count(*) FROM a.b.c.d", "abcd")["rows"] == [[1]]
