@@ -82,8 +82,10 @@ class ExtractTypeConverter:
         self._rejected_columns: dict[str, str] = {}
 
     @redact_errors
-    def normalize_input(self, value: Any) -> Any:
+    def normalize_input(self, value: Any, inspect: Callable[[Any], None] | None = None) -> Any:
         """Convert a loaded table to plain Arrow types, so that a permit can be applied to it.
+
+        `inspect` is called with the table as an Arrow table or a `ParquetTable`, before any types are converted.
 
         Raises:
             `UnwritableError`: if the value is not a table, or if Arrow can't represent one of its columns.
@@ -91,6 +93,8 @@ class ExtractTypeConverter:
         if isinstance(value, pd.DataFrame):
             value = with_default_pandas_kind(convert_to_arrow(self._move_index_to_columns(value)))
         table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
+        if inspect is not None:
+            inspect(table)
         metadata = get_schema_metadata(table.schema)
         # DuckDB displays a pandas duration of 26 hours as one day and two hours.
         self._has_days = (
@@ -340,7 +344,7 @@ def read_query_result(result: ParquetTable) -> Any:
             )
             return pa.DictionaryArray.from_arrays(pc.index_in(array, value_set=values), values, ordered=True)
         if type_hint == _INTERVAL:
-            return _evaluate_sql_expression("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
+            return evaluate_sql_expression("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
         return array.cast(pa.int64()) if type_hint in HUGE_INTEGER_TYPES else array
 
     names = list(type_hints)
@@ -432,7 +436,7 @@ def _format_extension_values(array: Any) -> Any:
 def _format_durations(array: Any, *, has_days: bool) -> Any:
     """Convert durations or intervals to strings that DuckDB can parse. As in DuckDB, nanoseconds are dropped."""
     if pa.types.is_interval(array.type):
-        return _evaluate_sql_expression("x::VARCHAR", array).cast(pa.string())
+        return evaluate_sql_expression("x::VARCHAR", array).cast(pa.string())
     micros = array.cast(pa.duration("us"), safe=array.type.unit != "ns").cast(pa.int64())
     days = pc.divide(micros, _DAY_US) if has_days else pc.multiply(micros, 0)
     rest = pc.subtract(micros, pc.multiply(days, _DAY_US))
@@ -454,7 +458,7 @@ def _fits_type_hint(array: Any, type_hint: str) -> bool:
         return bool(is_whole and (type_hint == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
     if type_hint not in TEXT_SAFE_TYPES | HUGE_INTEGER_TYPES or not _is_string_type(arrow_type):
         return False
-    same = _evaluate_sql_expression(f"TRY_CAST(x AS {type_hint})::VARCHAR IS NOT DISTINCT FROM x", array)
+    same = evaluate_sql_expression(f"TRY_CAST(x AS {type_hint})::VARCHAR IS NOT DISTINCT FROM x", array)
     return bool(pc.all(same, min_count=0).as_py())
 
 
@@ -493,7 +497,7 @@ def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[i
     return str(_get_conversion_database().from_arrow(pa.table({"x": pa.nulls(0, arrow_type)})).types[0])
 
 
-def _evaluate_sql_expression(expression: str, array: Any) -> Any:
+def evaluate_sql_expression(expression: str, array: Any) -> Any:
     """Evaluate a SQL expression in DuckDB with `array` as the column `x`, and return the resulting values."""
     return (
         pa.table(_get_conversion_database().from_arrow(pa.table({"x": array})).select(expression))
