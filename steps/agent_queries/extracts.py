@@ -9,12 +9,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, cast
 
 from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
-from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep
+from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep, QueryJob
 from comity.node.client.stored_data_schemas import EvidenceKind
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -37,9 +37,12 @@ from comity.steps.agent_queries.extract_values import (
     inspect_extract_table,
     list_remaining_obligations,
 )
+from comity.steps.agent_queries.nested_columns import NestedColumnCheck
+from comity.steps.agent_queries.nested_names import NestedNames
 from comity.steps.agent_queries.restored_lists import compare_restored_lists
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.enforcement.column_names import find_matching_columns, fold_case, match_known_names
+from comity.steps.enforcement.nested_fields import InspectedOutput
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.staged_output import StagedOutput
@@ -78,7 +81,8 @@ class SealedDataOnDiskError(BaseException):
 class Extract:
     """The Parquet files that an agent's SQL runs against, grouped by asset.
 
-    `reads` lists the input partitions that the node verified while the files were built.
+    `reads` lists the input partitions that the node verified while the files were built. `nested` has the names inside
+    each table's columns, and `withheld` has the columns that the files omit because of those names, with the reasons.
     """
 
     folder: Path
@@ -86,6 +90,16 @@ class Extract:
     files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     reads: list[ReadRequest] = field(default_factory=list[ReadRequest])
     tables: dict[str, ExtractTable] = field(default_factory=dict[str, ExtractTable])
+    nested: dict[str, NestedNames] = field(default_factory=dict[str, NestedNames])
+    withheld: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+
+    def has_current_columns(self, client: RetryingClient, job: QueryJob) -> bool:
+        """Check that the same nested columns would be withheld now. Rules can change while a permit stays the same."""
+        for table in job.tables:
+            check = NestedColumnCheck(client, job.extract.form, table)
+            if check.find_withheld_columns(self.nested[table.asset]) != self.withheld[table.asset]:
+                return False
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,21 +144,8 @@ def _write_permitted_tables(
         for output in permit.answer.outputs
     }
     for table in tables:
-        output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
-        types = ExtractTypeConverter(output.permitted)
-        values: Iterator[object] = (
-            types.normalize_input(read_partition(extract, lifecycle, table, key, sources))
-            for key in table.partitions
-        )
-        if output.permitted.obligations and len(table.partitions) > 1:
-            # Combine the partitions first, because a group of rows can span partitions.
-            values = iter([concatenate_partitions(values)])
-        for value in _skip_empty_partitions(values):
-            files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
-            permitted_rows = apply_permit_to_table(value, output.permitted, [*table.met, *table.met_groups])
-            with Path(files[-1]).open("xb") as file:
-                write_large_parquet(types.convert_for_parquet(permitted_rows), file)
-        types.write_view_casts(files)
+        check = NestedColumnCheck(lifecycle.client, permit.form, table)
+        _write_table(extract, lifecycle, table, outputs[table.asset].permitted, check, sources)
     for table in tables:
         permitted = outputs[table.asset].permitted
         name = unescape_asset_names(table.path if table.is_own else table.asset)
@@ -155,6 +156,64 @@ def _write_permitted_tables(
         extract.tables[table.asset] = inspect_extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
         outputs[asset].record_discard(_measure_files(files), CodedReason("extract_served"), passed=True)
+
+
+def _write_table(
+    extract: Extract,
+    lifecycle: StepLifecycle,
+    table: ExtractTableSpec,
+    permitted: PermittedOutput,
+    check: NestedColumnCheck,
+    sources: Sequence[DataSource],
+) -> None:
+    """Write one table's files, searching each partition for protected nested names before any of it is written."""
+    names = extract.nested.setdefault(table.asset, NestedNames())
+    withheld = extract.withheld.setdefault(table.asset, {})
+    files = extract.files[table.asset] = list[str]()
+    types = ExtractTypeConverter(permitted)
+
+    def inspect(partition: Any) -> None:
+        names.add_table(partition, set(map(fold_case, permitted.columns)))
+        withheld.update(check.find_withheld_columns(names))
+
+    values: Iterator[object] = (
+        types.normalize_input(read_partition(extract, lifecycle, table, key, sources), inspect)
+        for key in table.partitions
+    )
+    if permitted.obligations and len(table.partitions) > 1:
+        # Combine the partitions first, because a group of rows can span partitions.
+        values = iter([concatenate_partitions(values)])
+    withheld_at_first = 0
+    for value in _skip_empty_partitions(values):
+        withheld_at_first = withheld_at_first if files else len(withheld)
+        files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
+        narrowed = _omit_nested_columns(permitted, withheld)
+        permitted_rows = apply_permit_to_table(value, narrowed, [*table.met, *table.met_groups])
+        with Path(files[-1]).open("xb") as file:
+            write_large_parquet(types.convert_for_parquet(permitted_rows), file)
+    if len(withheld) == withheld_at_first:
+        types.write_view_casts(files)
+        return
+    # The earlier files contain a column that was withheld because of a later partition.
+    for name in files:
+        Path(name).unlink()
+    extract.reads[:] = [read for read in extract.reads if read.asset != table.asset]
+    _write_table(extract, lifecycle, table, permitted, check, sources)
+
+
+def _omit_nested_columns(permitted: PermittedOutput, withheld: dict[str, str]) -> InspectedOutput:
+    omitted = set(map(fold_case, withheld))
+    columns = [name for name in permitted.columns if fold_case(name) not in omitted]
+    if withheld and not columns:
+        column, reason = min(withheld.items())
+        message = (
+            f"None of the table's columns can be queried. Column {column!r} is withheld because {reason}."
+        )
+        raise build_unwritable_error("columns_none_permitted", message)
+    terms = {term.name: getattr(permitted, term.name) for term in fields(permitted)}
+    return replace(
+        InspectedOutput(**terms), columns=columns, all_columns=permitted.all_columns and not withheld
+    )
 
 
 def read_partition(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +17,7 @@ from comity.node.client import NodeClient, ReadRequest, ReadResponse
 from comity.node.client.runner_pipe import TableToDescribe
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
+from comity.steps.agent_queries.nested_names import NestedNames
 from comity.steps.agent_queries.sandbox_types import read_select_list, strip_enum_categories
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.tables.arrow import pa
@@ -29,11 +31,16 @@ _TYPES_WITH_FIELD_NAMES: Final = ("STRUCT", "UNION")
 
 
 def infer_column_types(
-    request: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
+    request: TableToDescribe,
+    client: NodeClient,
+    sources: Sequence[DataSource],
+    folder: Path,
+    names: NestedNames,
 ) -> dict[str, str]:
     """Return the SQL type of each permitted column of a table, or an empty dict if its data isn't found.
 
-    `folder` is a scratch directory that an agent's SQL can't access.
+    `folder` is a scratch directory that an agent's SQL can't access. The names inside the table's columns are
+    added to `names`.
 
     Raises:
         Exception: anything that the user's Dagster project raises while the table is read.
@@ -52,7 +59,10 @@ def infer_column_types(
     if value is None:
         return {}
     types, files = ExtractTypeConverter(request.permitted), [str(folder / "rows.parquet")]
-    rows = _read_sample_rows(types.normalize_input(value))
+    columns_to_search = {name.casefold() for name in request.permitted.columns}
+    rows = _read_sample_rows(
+        types.normalize_input(value, partial(names.add_table, columns=columns_to_search))
+    )
     with Path(files[0]).open("xb") as file:
         permitted_columns = [name for name in rows.column_names if name in request.permitted.columns]
         write_large_parquet(types.convert_for_parquet(rows.select(permitted_columns)), file)

@@ -28,6 +28,13 @@ _DLT_FIELD_SUFFIX: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE
 """Matches the suffixes that dlt adds for the items of a list and for a field's values of a different type."""
 
 
+class InspectedOutput(PermittedOutput):
+    """A permit for an agent's extract, from which every column with a protected nested name has been removed.
+
+    The other nested columns are allowed. The extract's writer also decodes all dictionaries and extension types.
+    """
+
+
 def find_unrestrictable_columns(nested_columns: Iterable[str], permitted: PermittedOutput) -> list[str]:
     """Return the nested columns that must be rejected, because a permit can't restrict their individual fields.
 

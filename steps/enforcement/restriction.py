@@ -30,7 +30,7 @@ from comity.steps.enforcement.empty_exports import restrict_empty_export
 from comity.steps.enforcement.export_checks import ExportPiiScanner, validate_export_columns
 from comity.steps.enforcement.frame_labels import require_permitted_labels
 from comity.steps.enforcement.masking import BatchMasker
-from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
+from comity.steps.enforcement.nested_fields import InspectedOutput, require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
@@ -287,6 +287,8 @@ def _select_permitted_columns(
                 "columns_none_permitted", "The permit does not allow any of the table's columns."
             )
         table = table.select(names)
+        if isinstance(permitted, InspectedOutput):
+            return strip_sensitive_metadata(table), removed
         require_no_unrestrictable_columns(_iter_columns_with_fields(table, [*dropped, *removed]), permitted)
     if has_class_replacement(permitted):
         replaced = find_replaced_columns(table.column_names, permitted)
