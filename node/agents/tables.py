@@ -21,6 +21,7 @@ from comity.attestation.evaluation.inherited_classes import (
     pack_column_classes,
 )
 from comity.node.agents.delegations import Agent
+from comity.node.agents.upstream_classes import collect_upstream_classes
 from comity.node.client.agent_schemas import JOB
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import ExtractTableSpec, TableToDescribe
@@ -124,8 +125,9 @@ class QueryTable:
         terms = list(map(convert_obligation_for_step, common_obligations))
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
         others = [term for term in terms if term not in groups]
+        classes = collect_upstream_classes(self.asset, self.versions.values())
         return ExtractTableSpec(
-            self.asset, path, is_own, list(self.versions), others, self.list_columns(), groups
+            self.asset, path, is_own, list(self.versions), others, self.list_columns(), groups, classes
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:

@@ -8,7 +8,7 @@ Call these functions on the worker thread.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -164,10 +164,27 @@ def _add_descriptions(core: CoalitionCore, table: QueryTable, entry: AgentTable)
     return replace(entry, columns=columns, description=Cell(description.text) if description.text else UNSET)
 
 
-def with_column_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:
+def with_inspected_columns(table: AgentTable, asset: str, inspected: JobResult) -> AgentTable:
+    """Add the types of a table's columns, and remove the nested columns that are withheld."""
+    types = inspected.types.get(asset, {})
+    withheld = {name.casefold() for name in inspected.nested.get(asset, ())}
+    columns = [column for column in table.columns if column.name.casefold() not in withheld]
     return replace(
-        table, columns=[replace(column, type=types.get(column.name, "")) for column in table.columns]
+        table,
+        columns=[replace(column, type=types.get(column.name, "")) for column in columns],
+        outcome="restrict" if withheld else table.outcome,
     )
+
+
+def list_nested_column_reasons(agent: Agent, job_result: JobResult) -> list[AgentReason]:
+    """Return the reason for each nested column that was withheld although the permit lists it."""
+    reasons: list[AgentReason] = []
+    for asset, columns in job_result.nested.items():
+        table = format_sql_table_name(agent.core, asset)
+        for column, reason in columns.items():
+            message = f"Column {column!r} of {table} is withheld because {reason}."
+            reasons.append(AgentReason("column_not_restrictable", message))
+    return reasons
 
 
 def find_latest_accessible_version(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:

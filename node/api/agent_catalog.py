@@ -97,7 +97,9 @@ class CatalogCall(PermittedCall):
         if isinstance(job, QueryJob) and job.make is None:
             await self._call_on_worker_thread(self._record_reads, job, job_result)
         if job_result.code:
-            raise JobError(job_result, hint if job_result.code == "sql_wrong" else "")
+            nested = tool_responses.list_nested_column_reasons(self.agent, job_result)
+            hints = [*(reason.message for reason in nested), hint]
+            raise JobError(job_result, " ".join(hints).strip() if job_result.lacks_column else "")
         return job_result
 
     def _record_reads(self, job: QueryJob, job_result: JobResult) -> None:
@@ -199,7 +201,7 @@ class CatalogCall(PermittedCall):
 
     async def _complete_entries(self, page: _Page) -> list[forms.AgentTable]:
         """Return a page's entries with their column types, and end the page earlier if they then don't fit."""
-        found = await self._read_column_types([listed.lookup for listed in page.tables if listed.lookup])
+        found = await self._inspect_tables(page.tables)
         entries: list[forms.AgentTable] = []
         for listed in page.tables:
             if code := found.unreadable.get(listed.table.asset):
@@ -207,19 +209,21 @@ class CatalogCall(PermittedCall):
                 if await self._call_on_worker_thread(self._find_unreadable_reason, listed.table):
                     page.unreadable.append(listed.entry.asset)
                     continue
-            entries.append(
-                tool_responses.with_column_types(listed.entry, found.types.get(listed.table.asset, {}))
-            )
+            entries.append(tool_responses.with_inspected_columns(listed.entry, listed.table.asset, found))
         fitting = take_fitting(entries, forms.BYTES_DEFAULT)
         if len(fitting) < len(entries):
             page.after = fitting[-1].asset
         return [fit_columns(entry, forms.BYTES_DEFAULT) for entry in fitting]
 
-    async def _read_column_types(self, tables: list[TableToDescribe]) -> JobResult:
-        """Look up column types. The result is empty if the query runner is busy or fails."""
-        if tables and not self.at.dependencies.runners.is_busy(self.request.credential):
+    async def _inspect_tables(self, tables: list[_ListedTable]) -> JobResult:
+        """Look up column types and withheld nested columns. The result is empty if the runner is busy or fails."""
+        lookups = [listed.lookup for listed in tables if listed.lookup]
+        steps: dict[str, StepRequest] = {}
+        for table in (listed.table for listed in tables if listed.lookup):
+            steps[table.asset] = await self._call_on_worker_thread(self._build_extract_step, [table], None)
+        if lookups and not self.at.dependencies.runners.is_busy(self.request.credential):
             with suppress(RequestRefusedError):
-                return await self._run_job(DescribeJob(tables))
+                return await self._run_job(DescribeJob(lookups, steps))
         return JobResult()
 
     def _explain_tables(
@@ -242,10 +246,7 @@ class CatalogCall(PermittedCall):
         self, tables: Sequence[QueryTable], context: StepMeasurement | None
     ) -> tuple[ExplainResponse, list[forms.AgentTable]]:
         member = self.agent.first_credential.member
-        step = catalogue.build_extract_step(
-            catalogue.build_base_step(self.request, tables, context), tables, member
-        )
-        explanation = self._explain_step(step)
+        explanation = self._explain_step(self._build_extract_step(tables, context))
         if explanation.outcome in PERMITTED_OUTCOMES and len(explanation.outputs) < len(tables):
             # A step may run without some of its outputs, but a query needs all of its tables.
             is_waiting = any(len(outputs) == len(tables) for outputs in explanation.lifted)
@@ -256,6 +257,12 @@ class CatalogCall(PermittedCall):
             )
             for table in tables
         ]
+
+    def _build_extract_step(
+        self, tables: Sequence[QueryTable], context: StepMeasurement | None
+    ) -> StepRequest:
+        step = catalogue.build_base_step(self.request, tables, context)
+        return catalogue.build_extract_step(step, tables, self.agent.first_credential.member)
 
     def _explain_step(self, step: StepRequest) -> ExplainResponse:
         return explain_step(self.at.core, step, self.defaults(), self.at.service.get_reachable_members())

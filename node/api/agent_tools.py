@@ -530,4 +530,8 @@ class _ToolCall(CatalogCall):
     ) -> ToolResponse:
         result = tool_responses.build_result_response(self.agent, job_result, tables, asset)
         bytes_max = _get_size_limit(_parse_arguments(self.request.tool, self.request.arguments))
-        return self._add_decision_to_response(fit_query_response(result, bytes_max), response)
+        decided = self._add_decision_to_response(fit_query_response(result, bytes_max), response)
+        nested = tool_responses.list_nested_column_reasons(self.agent, job_result)
+        return (
+            replace(decided, outcome="restrict", because=[*decided.because, *nested]) if nested else decided
+        )

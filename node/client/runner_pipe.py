@@ -88,6 +88,8 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
         met_groups: the already satisfied obligations that set a minimum group size over several columns. These are kept
             out of `met` because the query subprocess of an older Comity release would skip them if they were listed
             there.
+        upstream_classes: the classes that a column could inherit by name from the table or its ancestors. Each is
+            paired with the hex keys (short hashes) of those names.
     """
 
     asset: str
@@ -97,6 +99,7 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
     met: list[CodedReason]
     columns: list[str] = []
     met_groups: list[CodedReason] = []
+    upstream_classes: list[tuple[str, str]] = []
 
 
 class PermittedStep(msgspec.Struct, frozen=True):
@@ -148,9 +151,13 @@ class TableToDescribe(msgspec.Struct, frozen=True):
 
 
 class DescribeJob(msgspec.Struct, frozen=True, tag="Describe"):
-    """A runner job that finds the column types of as many tables as it can within a few seconds."""
+    """A runner job that finds the column types of as many tables as it can within a few seconds.
+
+    `steps` has the step that would create each table's extract, keyed by asset.
+    """
 
     tables: list[TableToDescribe]
+    steps: dict[str, StepRequest] = {}
 
 
 class OfferedData(msgspec.Struct, frozen=True):
@@ -275,9 +282,11 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         detail: the database's error message, for the AI agent that sent the query.
+        lacks_column: whether the query failed because it refers to a column that its tables don't have.
         private: error details for people only, which may include file names.
         types: the column types, keyed by asset and then by column.
         unreadable: the error code of each asset whose types could not be read, if a query would fail in the same way.
+        nested: why each nested column was withheld although the permit lists it, keyed by asset and then by column.
         context: the measurement of the runner's code and packages.
         walls: the mechanisms that confine the sandbox.
         worn: whether the subprocess should be replaced. The sandbox sets this when it is near a limit. The runner sets
@@ -289,6 +298,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
     code: str = ""
     message: str = ""
     detail: str = ""
+    lacks_column: bool = False
     private: str = ""
     names: list[list[str]] = []
     context: StepMeasurement | None = None
@@ -297,6 +307,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
     columns: list[tuple[str, str]] = []
     types: dict[str, dict[str, str]] = {}
     unreadable: dict[str, str] = {}
+    nested: dict[str, dict[str, str]] = {}
     notes: list[ColumnAnnotationSpec] = []
     rows: list[list[Any]] = []
     cut: str = ""

@@ -52,6 +52,8 @@ from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result
 from comity.steps.agent_queries.extracts import DataUnreadableError, Extract, SealedDataOnDiskError
+from comity.steps.agent_queries.nested_columns import NestedColumnCheck
+from comity.steps.agent_queries.nested_names import NestedNames
 from comity.steps.agent_queries.project_loading import LazyProject
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup, create_sources
 from comity.steps.agent_queries.table_schema import infer_column_types
@@ -126,6 +128,7 @@ class Runner:
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
+        self._nested_names: dict[str, NestedNames] = {}
         self._init_workspace(Path(settings.folder))
 
     def _init_workspace(self, folder: Path) -> None:
@@ -206,12 +209,14 @@ class Runner:
     def _describe_tables(self, job: DescribeJob) -> JobResult:
         deadline, by_asset = time.monotonic() + DESCRIBE_TIMEOUT_S, dict[str, dict[str, str]]()
         unreadable: dict[str, str] = {}
+        nested: dict[str, dict[str, str]] = {}
         with self._open_sources() as sources:
             for description in job.tables:
                 asset = description.table.asset
                 cached_description, types = self._types.get(asset, (None, dict[str, str]()))
                 if cached_description != description or not types:
                     types = {}
+                    names = self._nested_names[asset] = NestedNames()
                     # Ignore other errors, such as a missing key, because a query may still succeed.
                     with (
                         suppress(Exception, SystemExit),
@@ -219,12 +224,17 @@ class Runner:
                     ):
                         if time.monotonic() < deadline:
                             try:
-                                types = infer_column_types(description, self._client, sources, Path(folder))
+                                types = infer_column_types(
+                                    description, self._client, sources, Path(folder), names
+                                )
                                 unreadable |= {} if types else {asset: "data_unreadable"}
                             except UnwritableError as exc:
                                 unreadable[asset] = exc.cause.code
                 self._types[asset], by_asset[asset] = (description, types), types
-        return JobResult(types=by_asset, unreadable=unreadable)
+                if asset in job.steps:
+                    check = NestedColumnCheck(self._client, job.steps[asset], description.table)
+                    nested[asset] = check.find_withheld_columns(self._nested_names[asset])
+        return JobResult(types=by_asset, unreadable=unreadable, nested=nested)
 
     def _call_sandbox(self, extra_s: float = 0.0, **job: Any) -> JobResult:
         seconds = self._settings.seconds
@@ -266,7 +276,8 @@ class Runner:
         warning = extract_values.check_pseudonym_keys(
             extract.tables[asset] for asset in {asset for _, asset in job.names}
         )
-        result = self._run_query_on_extract(extract, job)
+        nested = {asset: extract.withheld[asset] for _, asset in job.names if extract.withheld[asset]}
+        result = msgspec.structs.replace(self._run_query_on_extract(extract, job), nested=nested)
         return result if result.code else msgspec.structs.replace(result, message=warning)
 
     def _run_query_on_extract(self, extract: Extract, job: QueryJob) -> JobResult:
@@ -295,7 +306,8 @@ class Runner:
         for old_intent in job.outdated:
             self._evict_extract(old_intent)
         cache_key, extract = self._compute_extract_cache_key(job), None
-        if intent in self._extracts and self._extracts[intent][0] == cache_key:
+        cached = self._extracts.get(intent)
+        if cached and cached[0] == cache_key and cached[1].has_current_columns(self._client, job):
             extract = self._extracts.pop(intent)[1]
         self._evict_extract(intent)
         self._extracts[intent] = cache_key, (extract := extract or self._build_extract(job))
