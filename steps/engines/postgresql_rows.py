@@ -94,7 +94,8 @@ def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[Declared
     markers = {
         column.name: ["JSON"]
         for column in columns
-        if engine.get_type_family(column.type_name) == "nested" and not column.type_name.startswith("json")
+        if engine.get_type_family(column.type_name) == "nested"
+        and not re.fullmatch(r"jsonb?(\[])?", column.type_name)
     }
     schema = empty.schema.with_metadata({TYPE_MARKERS_KEY: json.dumps(markers)} if markers else {})
     for position, column in enumerate(columns):
