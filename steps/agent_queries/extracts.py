@@ -53,6 +53,7 @@ from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
 from comity.steps.storage.samples_and_previews import get_output_folder
 from comity.steps.tables.arrow import convert_to_arrow, pa
+from comity.steps.tables.batches import BATCH_ROWS
 from comity.steps.tables.data_frames import PANDAS, concat_partition_tables
 from comity.steps.tables.formats import MEDIA_TYPES, build_unwritable_error
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
@@ -190,7 +191,7 @@ def _write_table(
         narrowed = _omit_nested_columns(permitted, withheld)
         permitted_rows = apply_permit_to_table(value, narrowed, [*table.met, *table.met_groups])
         with Path(files[-1]).open("xb") as file:
-            write_large_parquet(types.convert_for_parquet(permitted_rows), file)
+            write_large_parquet(types.convert_for_parquet(permitted_rows), file, BATCH_ROWS)
     if len(withheld) == withheld_at_first:
         types.write_view_casts(files)
         return

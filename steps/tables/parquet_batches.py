@@ -48,8 +48,8 @@ COPY_BYTES: Final = 32 * 1_048_576
 """The size at which a row group is ended early in a temporary copy that only this process reads."""
 
 
-def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
-    """Stream a large table to a Parquet file, one row group at a time.
+def write_large_parquet(table: BatchedTable, file: BinaryIO, group_rows: int = 0) -> None:
+    """Stream a large table to a Parquet file, one row group at a time. A small `group_rows` saves memory.
 
     Raises:
         `UnwritableError`: if Parquet cannot represent a column.
@@ -57,7 +57,8 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
     """
     cast_group = redact_errors(cast_to_schema)
     try:
-        first = next(row_groups := iter_row_groups(table.tables, ROW_GROUP_ROWS, ROW_GROUP_BYTES), None)
+        row_groups = iter_row_groups(table.tables, group_rows or ROW_GROUP_ROWS, ROW_GROUP_BYTES)
+        first = next(row_groups, None)
         if first is None:
             # A table without rows still gets one row group.
             first = pa.Table.from_batches([], table.schema)
