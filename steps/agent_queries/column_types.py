@@ -19,7 +19,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.steps.agent_queries.sandbox_types import (
@@ -62,6 +62,17 @@ its case.
 """
 
 
+def convert_frame_for_extract(frame: Any, index_levels: Literal["named", "none"]) -> Table:
+    """Convert a data frame to Arrow without its index, optionally turning its named index levels into columns.
+
+    That is safe only if the permit has a column allowlist, because an AI agent then sees only the levels that the
+    allowlist includes.
+    """
+    levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
+    frame = frame.reset_index(levels) if levels and index_levels == "named" else frame
+    return with_default_pandas_kind(convert_to_arrow(frame.reset_index(drop=True)))
+
+
 class ExtractTypeConverter:
     """A converter that preserves the column types of one extract table when the table is written to Parquet.
 
@@ -70,7 +81,8 @@ class ExtractTypeConverter:
     """
 
     def __init__(self, permitted: PermittedOutput) -> None:
-        self._has_allowlist = bool(permitted.columns) and not permitted.withheld_keys
+        has_allowlist = bool(permitted.columns) and not permitted.withheld_keys
+        self.index_levels: Literal["named", "none"] = "named" if has_allowlist else "none"
         self._has_days = False
         self._type_hints: dict[_LeafKey, str] = {}
         self._category_orders: dict[_LeafKey, set[tuple[str, ...]]] = defaultdict(set)
@@ -91,7 +103,7 @@ class ExtractTypeConverter:
             `UnwritableError`: if the value is not a table, or if Arrow can't represent one of its columns.
         """
         if isinstance(value, pd.DataFrame):
-            value = with_default_pandas_kind(convert_to_arrow(self._move_index_to_columns(value)))
+            value = convert_frame_for_extract(value, self.index_levels)
         table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
         if inspect is not None:
             inspect(table)
@@ -113,15 +125,6 @@ class ExtractTypeConverter:
             return table
         unwrap = functools.partial(_map_columns, names=names, transform=self._unwrap_leaf)
         return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
-
-    def _move_index_to_columns(self, frame: Any) -> Any:
-        """Return a data frame without its index, first turning named index levels into columns if that is safe.
-
-        It is safe only if the permit has a column allowlist, because an AI agent then sees only the levels that the
-        allowlist includes.
-        """
-        levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
-        return (frame.reset_index(levels) if levels and self._has_allowlist else frame).reset_index(drop=True)
 
     def _unwrap_leaf(self, name: str, array: Any, leaf_index: int) -> Any:
         arrow_type, leaf = array.type, (name.casefold(), leaf_index)

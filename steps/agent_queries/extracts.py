@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep, QueryJob
@@ -178,7 +178,9 @@ def _write_table(
         withheld.update(check.find_withheld_columns(names))
 
     values: Iterator[object] = (
-        types.normalize_input(read_partition(extract, lifecycle, table, key, sources), inspect)
+        types.normalize_input(
+            read_partition(extract, lifecycle, table, key, sources, types.index_levels), inspect
+        )
         for key in table.partitions
     )
     if permitted.obligations and len(table.partitions) > 1:
@@ -223,6 +225,7 @@ def read_partition(
     table: ExtractTableSpec,
     partition: str,
     sources: Sequence[DataSource],
+    index_levels: Literal["all", "named", "none"] = "all",
 ) -> object:
     """Search the configured data locations for a partition, and return the first copy that matches its record.
 
@@ -254,6 +257,7 @@ def read_partition(
                     get_output_folder(lifecycle.response),
                     verify_content,
                     get_decryption_key,
+                    index_levels,
                 )
             )
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Any, Final, Literal, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadResponse
 from comity.node.client.result_preview_schemas import ResultPreviewJob, VersionContent
@@ -91,6 +91,8 @@ class PartitionLookup:
     way: str
     check: ContentCheck
     key_of: KeyLookup | None = None
+    index_levels: Literal["all", "named", "none"] = "all"
+    """The levels of a pandas index that become columns, if the source has to convert a DataFrame to Arrow."""
 
     @property
     def path(self) -> tuple[str, ...]:

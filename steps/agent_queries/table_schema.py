@@ -54,11 +54,12 @@ def infer_column_types(
         return replace(response, admitted=response.admitted and response.bound)
 
     way = "staged" if request.realm == PRODUCTION else request.realm
-    values = (source.read(PartitionLookup(table, partition, way, verify_content)) for source in sources)
+    types, files = ExtractTypeConverter(request.permitted), [str(folder / "rows.parquet")]
+    lookup = PartitionLookup(table, partition, way, verify_content, index_levels=types.index_levels)
+    values = (source.read(lookup) for source in sources)
     value = next((loaded for loaded in values if loaded is not None), None)
     if value is None:
         return {}
-    types, files = ExtractTypeConverter(request.permitted), [str(folder / "rows.parquet")]
     columns_to_search = {name.casefold() for name in request.permitted.columns}
     rows = _read_sample_rows(
         types.normalize_input(value, partial(names.add_table, columns=columns_to_search))
