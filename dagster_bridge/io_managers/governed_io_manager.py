@@ -81,7 +81,7 @@ from comity.steps.node_access.retrying_client import with_worker_retries
 from comity.steps.storage.disk.asset_folder import INTERMEDIATE_FOLDER
 from comity.steps.storage.disk.file_system import create_private_folder
 from comity.steps.storage.exchange.partner_copies import CopyFailedError
-from comity.steps.storage.input_asset import InputAsset, StoredAsset
+from comity.steps.storage.input_asset import InputAsset, StoredAsset, find_accepted_version
 from comity.steps.storage.interfaces import (
     AssetPartition,
     FileError,
@@ -99,6 +99,8 @@ C = TypeVar("C")
 
 KEY_PROVIDER: Final = "comity/key_of"
 """Internal. Provides the keys for sealed files when data is read outside of a run, such as for an agent's query."""
+CONTENT_CHECK: Final = "comity/content_check"
+"""Internal. Verifies a digest and size in a process that has no access to the node, such as for an agent's query."""
 PREVIEW: Final = "comity/preview"
 """Internal. The preview whose version `read_stored` returns, if that preview has one."""
 
@@ -452,7 +454,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             # None.
             return None
         pickled: Mapping[str, object] = {}
-        if not reader.should_verify(asset):
+        if CONTENT_CHECK not in (context.definition_metadata or {}) and not reader.should_verify(asset):
             instance = get_dagster_instance(context)
             pickled = PickledValueStore(instance).read(context) if instance is not None else {}
         remaining = [key for key in partitions if key not in pickled]
@@ -470,7 +472,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         asset = asset.with_expected_reads(partitions) if isinstance(asset, StoredAsset) else asset
         for partition in partitions:
             try:
-                if reader.should_verify(asset):
+                if CONTENT_CHECK in options:
+                    version = find_accepted_version(
+                        asset, partition, lambda found: options[CONTENT_CHECK](found.digest, found.size)
+                    )
+                    version = decrypt_version(version, options.get(KEY_PROVIDER))
+                elif reader.should_verify(asset):
                     version = reader.read_verified_version(asset, partition, options.get(KEY_PROVIDER))
                     self._on_version_verified(reader, asset, partition, version)
                 else:

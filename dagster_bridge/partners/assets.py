@@ -6,7 +6,7 @@ import base64
 import inspect
 import logging
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path, PurePosixPath
@@ -67,6 +67,9 @@ _PublishedCopies: TypeAlias = Mapping[AssetPartitionKey, tuple[Exchange, str]]
 
 log = logging.getLogger("comity.dagster_bridge")
 
+ASSET_LISTERS: Final[list[Callable[[], list[PartnerAsset]]]] = []
+"""Internal. In a process that has no access to the node, this holds the function that lists partners' assets."""
+
 
 def partner_assets(
     home: Path | str | None = None,
@@ -124,13 +127,18 @@ def partner_assets(
     ):
         return []
     shared = parse_shared_locations(exchange, exchange_options) if exchange is not None else None
-    client, node_location = resolve_client_and_node(home, client)
-    # A worker has no node directory with a cached response, and an outage must not fail a run that is loading its code.
-    client = with_worker_retries(client)
+    node_location = None
+    if not ASSET_LISTERS:
+        client, node_location = resolve_client_and_node(home, client)
     # An invalid group name is the caller's error, so raise it before processing any partner's asset.
     dg.AssetSpec("named", group_name=group_name)
     published = _list_exchange_if_reachable(shared, node_location) if shared is not None else None
-    assets = _fetch_or_load_cached(client, node_location, published)
+    if ASSET_LISTERS or client is None:
+        assets = ASSET_LISTERS[-1]()
+    else:
+        # A worker has no node directory with a cached response, and an outage must not fail a run that is loading its
+        # code.
+        assets = _fetch_or_load_cached(with_worker_retries(client), node_location, published)
     if published is None:
         visible = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
+import multiprocessing.context
 import os
+import tempfile
+import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,9 +25,11 @@ from comity.dagster_bridge.introspection.instance import open_project_instance
 from comity.dagster_bridge.introspection.internals import read_dotenv_variables
 from comity.dagster_bridge.introspection.lake_managers import open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, clone_context_for_partition
-from comity.dagster_bridge.io_managers.governed_io_manager import KEY_PROVIDER
+from comity.dagster_bridge.io_managers.governed_io_manager import CONTENT_CHECK, KEY_PROVIDER
+from comity.dagster_bridge.partners.assets import ASSET_LISTERS
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
+from comity.node.client import PartnerAsset
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.steps.agent_queries.sources import PartitionLookup, load_table_from_file
@@ -32,6 +39,30 @@ from comity.steps.project_stores.stored_content import UNREAD, DataLocation, mea
 from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED
+
+
+def load_confined_project(
+    file: Path, root: Path, list_partner_assets: Callable[[], list[PartnerAsset]]
+) -> ProjectSource:
+    """Load a project in a process that can't reach the node or write to the project's data."""
+    ASSET_LISTERS.append(list_partner_assets)
+    # dbt creates a process lock on import. Such a lock is a file in /dev/shm, which also holds sealed extracts.
+    context: Any = multiprocessing.context.BaseContext
+    context.Lock, context.RLock = staticmethod(threading.Lock), staticmethod(threading.RLock)
+    multiprocessing.Lock, multiprocessing.RLock = context.Lock, context.RLock
+    duckdb: Any = importlib.import_module("duckdb")
+    connect = duckdb.connect
+
+    def connect_read_only(
+        database: Any = ":memory:", read_only: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        # Dagster's DuckDB IO managers and resource open a database for writing even to read from it.
+        is_file = Path(database).expanduser().is_file() if ":" not in str(database) else False
+        is_temporary = is_file and Path(database).is_relative_to(tempfile.gettempdir())
+        return connect(database, read_only or (is_file and not is_temporary), *args, **kwargs)
+
+    duckdb.connect = connect_read_only
+    return ProjectSource(file, root)
 
 
 class ProjectSource:
@@ -92,6 +123,7 @@ class ProjectSource:
             _FIRST_LOADS_KEY: self._first_loads,
             AS_STORED: True,
             KEY_PROVIDER: request.key_of,
+            CONTENT_CHECK: request.check,
         }
         if request.partition and key in self._first_loads:
             manager, context = self._first_loads[key]

@@ -1,6 +1,6 @@
-"""Confines the sandbox process that runs an agent's SQL.
+"""Confines the sandbox process that runs an agent's SQL, and the process that loads a Dagster project.
 
-It sets resource limits and, on Linux, restricts file access with Landlock and system calls with seccomp. The process
+It sets resource limits and, on Linux, restricts file access with Landlock and system calls with seccomp. A process
 can't undo any of these restrictions. See docs/threats.md for what each one protects against.
 """
 
@@ -12,12 +12,16 @@ import os
 import platform
 import resource
 import signal
+import stat
 import struct
 import sys
 import time
+from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from comity.node.os_utils.landlock import CREATE_RULESET, LANDLOCK_SIGNALS_VERSION, get_landlock_version
 from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1_024**3
@@ -44,9 +48,26 @@ socket or another process.
 """
 _ARCHITECTURES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
 """For each architecture: its column in `_SYSTEM_CALLS`, its seccomp ID, and the numbers of `clone` and `fcntl`."""
+_IGNORED_CALLS: Final = """
+chmod 90 -  fchmod 91 52  fchmodat 268 53  fchmodat2 452 452  chown 92 -  fchown 93 55  lchown 94 -  fchownat 260 54
+setxattr 188 5  lsetxattr 189 6  fsetxattr 190 7
+setxattrat 463 463  removexattr 197 14  lremovexattr 198 15  fremovexattr 199 16  removexattrat 466 466
+file_setattr 469 469
+"""
+"""The system calls that change who may access a file, which Landlock ignores. In a project's process they succeed
+without effect, so that libraries can still copy temporary files.
+"""
+_REFUSED_CALLS: Final = "truncate 76 45  io_uring_setup 425 425"
+"""Landlock controls truncation only from version 3, and io_uring would bypass the filter."""
+_PRLIMIT: Final = "prlimit64 302 261"
+_LOAD, _IF_EQUAL, _IF_BITS, _RETURN = 0x20, 0x15, 0x45, 0x06
+_ALLOW: Final = _RETURN, 0, 0, 0x7FFF0000
+_IGNORE: Final = _RETURN, 0, 0, 0x00050000
+_ABSENT: Final = _RETURN, 0, 0, 0x00050000 | 38
+_NUMBER, _ARCHITECTURE, _FIRST, _SECOND = ((_LOAD, 0, 0, at) for at in (0, 4, 16, 24))
 
 _PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
+_ADD_RULE, _RESTRICT_SELF = 445, 446
 _CGROUP_PATHS: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
 """DuckDB doesn't start unless it can read how many cores and how much memory are available."""
 _READ_FILE: Final = 1 << 2
@@ -55,8 +76,20 @@ _WRITE: Final = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8 | 1 << 14
 """The Landlock rights to write files, remove directories and files, create directories and regular files, and truncate
 files.
 """
-_RIGHT_COUNTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
-"""The number of file access rights in each Landlock version. Later versions have 16."""
+_EXECUTE, _LIST, _MOVE, _CONNECT = 1 << 0, 1 << 3, 1 << 13, 1 << 16
+_FILE_RIGHTS: Final = _EXECUTE | 1 << 1 | _READ_FILE | 1 << 14 | _CONNECT
+"""The rights that Landlock accepts for a path that isn't a directory."""
+_RIGHT_COUNTS: Final = {1: 13, 2: 14, 3: 15, 4: 15, 5: 16, 6: 16, 7: 16, 8: 16}
+"""The number of file access rights in each Landlock version. Later versions have 17."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProjectAccess:
+    """The paths, without symbolic links, under which a project's process may read, list names, and write."""
+
+    readable: list[str]
+    listable: list[str]
+    writable: list[str]
 
 
 def has_one_thread() -> bool:
@@ -102,54 +135,98 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
     libc: Any = ctypes.CDLL(None)
     _call_libc(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     _call_libc(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
-    protections = {"landlock": _apply_landlock(libc, readable, writable), "seccomp": _apply_seccomp(libc)}
+    cgroup_rules = [(path.resolve(), _READ) for path in map(Path, _CGROUP_PATHS)]
+    rules = [(readable.resolve(), _READ), (writable.resolve(), _READ | _WRITE), *cgroup_rules]
+    protections = {
+        "landlock": _apply_landlock(libc, rules),
+        "seccomp": _apply_seccomp(libc, _build_sandbox_filter()),
+    }
     return ["limits", *(name for name, is_active in protections.items() if is_active)]
+
+
+def confine_project(access: ProjectAccess, runner_pid: int) -> None:
+    """Confine this process, and any that it starts, as far as the kernel allows. It is killed when the runner exits.
+
+    Raises:
+        `ConfigError`: if the kernel has Landlock, but it can't be applied.
+    """
+    # A core dump could contain sealed data.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if sys.platform != "linux" or platform.machine() not in _ARCHITECTURES:
+        return
+    libc: Any = ctypes.CDLL(None)
+    _call_libc(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != runner_pid:
+        raise ConfigError("The runner has exited.")
+    _call_libc(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
+    if os.geteuid() == 0:
+        # Drop every capability except CAP_DAC_OVERRIDE, which root needs to read another user's project.
+        _call_libc(libc.capset, struct.pack("=Ii", 0x20080522, 0), struct.pack("=6I", 2, 2, 0, 0, 0, 0))
+    rules = [(Path(path), _READ | _EXECUTE | _CONNECT) for path in access.readable]
+    rules += [(Path(path), _LIST) for path in access.listable]
+    rules += [(Path(path), _READ | _WRITE | _MOVE) for path in access.writable]
+    if get_landlock_version() and not (has_one_thread() and _apply_landlock(libc, rules)):
+        raise ConfigError("The project was not loaded, because Landlock could not confine its process.")
+    _apply_seccomp(libc, _build_project_filter())
 
 
 def _call_libc(function: Any, *values: int | bytes) -> int:
     return int(function(*(value if isinstance(value, bytes) else ctypes.c_long(value) for value in values)))
 
 
-def _apply_landlock(libc: Any, readable: Path, writable: Path) -> bool:
-    version = _call_libc(libc.syscall, _CREATE_RULESET, 0, 0, 1)
-    if version < 1:
+def _apply_landlock(libc: Any, grants: Iterable[tuple[Path, int]]) -> bool:
+    if not (version := get_landlock_version()):
         return False
-    handled = (1 << _RIGHT_COUNTS.get(version, 16)) - 1
-    rules = _call_libc(libc.syscall, _CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
+    handled = (1 << _RIGHT_COUNTS.get(version, 17)) - 1
+    attributes = struct.pack("=QQQ", handled, 0, 0b11 if version >= LANDLOCK_SIGNALS_VERSION else 0)
+    rules = _call_libc(libc.syscall, CREATE_RULESET, attributes, len(attributes), 0)
     failed = rules < 0
-    cgroup_rules = [
-        (path, _READ if path.is_dir() else _READ_FILE) for path in map(Path, _CGROUP_PATHS) if path.exists()
-    ]
-    for path, rights in ((readable, _READ), (writable, _READ | _WRITE), *cgroup_rules):
-        folder = os.open(path, os.O_PATH)
-        failed |= (
-            _call_libc(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", rights & handled, folder), 0)
-            != 0
-        )
-        os.close(folder)
+    for path, rights in grants:
+        # A path that can't be opened gets no access. Neither does the target of a link that has replaced a path.
+        with contextlib.suppress(OSError):
+            handle = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+            granted = rights & handled & (handled if stat.S_ISDIR(os.fstat(handle).st_mode) else _FILE_RIGHTS)
+            _call_libc(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", granted, handle), 0)
+            os.close(handle)
     failed = failed or _call_libc(libc.syscall, _RESTRICT_SELF, rules, 0) != 0
     with contextlib.suppress(OSError):
         os.close(rules)
     return not failed
 
 
-def _apply_seccomp(libc: Any) -> bool:
-    column, machine, clone, fcntl = _ARCHITECTURES[platform.machine()]
-    numbers = [int(number) for number in _SYSTEM_CALLS.split()[column::3] if number != "-"]
-    load, if_equal, if_bits, return_op = 0x20, 0x15, 0x45, 0x06
-    allow = return_op, 0, 0, 0x7FFF0000
-    absent = return_op, 0, 0, 0x00050000 | 38
-    kill = return_op, 0, 0, 0x80000000
-    number, architecture, first, second = ((load, 0, 0, at) for at in (0, 4, 16, 24))
-    program = [architecture, (if_equal, 1, 0, machine), kill, number]
-    for syscall in numbers:
-        program += [(if_equal, 0, 1, syscall), allow]
+def _get_call_numbers(calls: str) -> list[int]:
+    column = _ARCHITECTURES[platform.machine()][0]
+    return [int(number) for number in calls.split()[column::3] if number != "-"]
+
+
+def _build_sandbox_filter() -> list[tuple[int, ...]]:
+    _, _, clone, fcntl = _ARCHITECTURES[platform.machine()]
+    program: list[tuple[int, ...]] = []
+    for syscall in _get_call_numbers(_SYSTEM_CALLS):
+        program += [(_IF_EQUAL, 0, 1, syscall), _ALLOW]
     # Allow `clone` only for threads (CLONE_THREAD). The C library falls back to `clone` because `clone3` is
     # unavailable.
-    program += [(if_equal, 0, 4, clone), first, (if_bits, 0, 1, 0x10000), allow, absent]
+    program += [(_IF_EQUAL, 0, 4, clone), _FIRST, (_IF_BITS, 0, 1, 0x10000), _ALLOW, _ABSENT]
     # Allow only `fcntl` commands 0 to 7, which handle flags and locks. Higher commands can cause signals to be sent to
     # other processes.
-    program += [(if_equal, 0, 3, fcntl), second, (if_bits, 1, 0, 0xFFFFFFF8), allow, absent]
+    return [*program, (_IF_EQUAL, 0, 3, fcntl), _SECOND, (_IF_BITS, 1, 0, 0xFFFFFFF8), _ALLOW, _ABSENT]
+
+
+def _build_project_filter() -> list[tuple[int, ...]]:
+    # Refuse the x32 interface, which has its own numbers for the same calls.
+    program: list[tuple[int, ...]] = [(_IF_BITS, 0, 1, 0x40000000), _ABSENT]
+    for calls, action in ((_IGNORED_CALLS, _IGNORE), (_REFUSED_CALLS, _ABSENT)):
+        for syscall in _get_call_numbers(calls):
+            program += [(_IF_EQUAL, 0, 1, syscall), action]
+    # Allow `prlimit` only for the process itself, because lowering the node's limits would stop it.
+    (prlimit,) = _get_call_numbers(_PRLIMIT)
+    return [*program, (_IF_EQUAL, 0, 3, prlimit), _FIRST, (_IF_EQUAL, 1, 0, 0), _ABSENT, _ALLOW]
+
+
+def _apply_seccomp(libc: Any, rules: list[tuple[int, ...]]) -> bool:
+    machine = _ARCHITECTURES[platform.machine()][1]
+    kill = _RETURN, 0, 0, 0x80000000
+    program = [_ARCHITECTURE, (_IF_EQUAL, 1, 0, machine), kill, _NUMBER, *rules]
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *line) for line in program))
     return (
         _call_libc(libc.prctl, _SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0)

@@ -124,7 +124,11 @@ class Runner:
         self._settings = settings
         self._is_cancelled = settings.cancel_marker_path.exists
         self._client = _CancelableClient(NodeClient.from_directory(settings.home), self._is_cancelled)
-        self._projects = [LazyProject(Path(path)) for path in settings.data if path.endswith(".py")]
+        self._projects = [
+            LazyProject(Path(path), settings, self._client, lambda: self._folder, self._is_cancelled)
+            for path in settings.data
+            if path.endswith(".py")
+        ]
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
@@ -144,7 +148,9 @@ class Runner:
         )
 
     def close(self) -> None:
-        """Stop the sandbox, and delete the extracts."""
+        """Stop the sandbox and the projects' processes, and delete the extracts."""
+        for project in self._projects:
+            project.close()
         self.sandbox.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
@@ -174,6 +180,8 @@ class Runner:
         except _JobCanceledError:
             return JobResult("runner_failed", "The call was canceled.")
         except DataUnreadableError as exc:
+            if self._is_cancelled():
+                return JobResult("runner_failed", "The call was canceled.")
             # If a project was already loaded, request a new runner. Its definitions may be stale, because they can
             # depend on something other than the project's files.
             return JobResult("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
@@ -361,7 +369,7 @@ class Runner:
 
 
 def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
-    # Move the job and response pipes off the standard streams, so that the project's code doesn't use them.
+    # Move the job and response pipes off the standard streams, so that libraries don't write to them.
     jobs, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

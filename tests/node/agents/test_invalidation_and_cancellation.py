@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
@@ -32,7 +31,6 @@ from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.agent_queries.project_loading import LazyProject
 from in_process_nodes import build_clean_environment
 from study_coalitions import StudyMember, build_policy_toml, run_study_harness, wait_until_truthy
 
@@ -147,23 +145,6 @@ def test_unreadable_table_does_not_block_queries_on_other_tables(clinic: Clinic)
     write_asset_version(clinic.member, "lost", {"b": [2]}).unlink()
     assert clinic.agent.call_tool("query", sql="FROM good, lost")["code"] == "data_unreadable"
     assert clinic.agent.query_rows("FROM good") == [(1,)]
-
-
-@pytest.mark.quick
-def test_project_detects_changed_module_after_failed_load(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "definitions.py").write_text("import changing_part\nraise ValueError('broken')\n")
-    (tmp_path / "changing_part.py").write_text("")
-    project = LazyProject(tmp_path / "definitions.py")
-    with pytest.raises(Exception, match="broken"):
-        project.read(None)
-    del sys.modules["changing_part"]
-    assert (project.is_loaded, project.has_changed()) == (True, False)
-    (tmp_path / "changing_part.py").write_text("more = 1\n")
-    assert project.has_changed()
 
 
 def test_query_rejects_table_with_too_many_partitions(

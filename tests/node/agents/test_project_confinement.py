@@ -1,0 +1,348 @@
+"""Tests that a Dagster project under `[agents] data` is loaded in a process that can't reach the node."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import comity
+from agents import create_agent, create_query_member, update_node_config
+from comity.node.client import PermittedOutput, ReadResponse
+from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
+from comity.node.clock import SystemClock
+from comity.node.maintenance import doctor_machine
+from comity.node.maintenance.doctor_findings import DoctorContext
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.os_utils.landlock import get_landlock_version
+from comity.node.os_utils.memory_folder import prepare_memory_folder
+from comity.steps.agent_queries import project_loading
+from comity.steps.agent_queries.column_types import ExtractTypeConverter
+from comity.steps.agent_queries.extracts import concatenate_partitions
+from comity.steps.agent_queries.project_loading import LazyProject, ProjectProcessError
+from comity.steps.agent_queries.sources import PartitionLookup
+from comity.steps.tables.parquet_batches import ParquetTable
+from in_process_nodes import build_clean_environment
+from sealed_study import RELEASED
+from shared_study import create_shared_study
+from study_coalitions import build_policy_toml, run_study_harness
+
+pytestmark = pytest.mark.slow
+needs_landlock = pytest.mark.skipif(not get_landlock_version(), reason="requires Landlock")
+
+VALUES = """
+import decimal
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+
+kinds = pd.DataFrame(
+    {
+        "grade": pd.Categorical(["b", "a"], categories=["c", "b", "a"], ordered=True),
+        "wait": pd.to_timedelta(["26h", None]),
+        "month": pd.period_range("2024-01", periods=2, freq="M"),
+        "count": pd.array([1, None], dtype="Int64"),
+        "price": [decimal.Decimal("1.10"), None],
+        "at": pd.to_datetime(["2024-01-01", None]).tz_localize("Europe/Paris"),
+    },
+    index=pd.Index(["x", "y"], name="id"),
+)
+VALUES = {"kinds": lambda: kinds, "empty": lambda: kinds[:0], "large": lambda: pa.table({"n": np.arange(9_000_000)})}
+"""
+DECLARED = """
+import dagster as dg
+
+defs = dg.Definitions([dg.AssetSpec(name) for name in VALUES])
+from comity.dagster_bridge.projects import agent_reads
+
+agent_reads.find_declared_location = lambda name, *_: VALUES[name]
+"""
+PROBES = """
+import json, os, resource, socket, sys, tempfile
+from pathlib import Path
+
+home = Path(os.environ["COMITY_HOME"])
+attempts = {
+    "read token": lambda: (home / "tokens/bridge").read_bytes(),
+    "read through link": lambda: Path("link/node.toml").read_bytes(),
+    "read linked keys": lambda: next(Path("elsewhere").iterdir()).read_bytes(),
+    "read sealed extract": lambda: Path(MEMORY, "extract").read_bytes(),
+    "read runner environment": lambda: Path(f"/proc/{os.getppid()}/environ").read_bytes(),
+    "write node": lambda: (home / "marker").touch(),
+    "truncate": lambda: os.truncate("notes.txt", 0),
+    "write project": lambda: Path("new.py").touch(),
+    "write instance data": lambda: Path(os.environ["DAGSTER_HOME"], "storage/new").touch(),
+    "change mode": lambda: home.chmod(0o755),
+    "connect": lambda: socket.socket(socket.AF_UNIX).connect(str(home / "node.sock")),
+    "signal": lambda: os.kill(os.getppid(), 0),
+    "limit": lambda: resource.prlimit(os.getppid(), resource.RLIMIT_CORE),
+    "token variable": lambda: os.environ["COMITY_TOKEN"],
+    "read project": lambda: Path("notes.txt").read_bytes(),
+    "create lock": lambda: __import__("multiprocessing").get_context("spawn").RLock(),
+    "write temporary": lambda: tempfile.TemporaryFile().write(b"x"),
+}
+allowed = []
+for name, attempt in attempts.items():
+    try:
+        attempt()
+        allowed.append(name)
+    except (OSError, KeyError):
+        pass
+sys.exit(json.dumps(allowed))
+"""
+PIPELINE = """
+import os
+
+import dagster as dg
+import duckdb
+import pandas as pd
+from dagster_deltalake import LocalConfig
+from dagster_deltalake_pandas import DeltaLakePandasIOManager
+from dagster_iceberg.config import IcebergCatalogConfig
+from dagster_iceberg.io_manager.pandas import PandasIcebergIOManager
+from pyiceberg.catalog import load_catalog
+
+import comity
+from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
+
+DATA = os.environ["DATA"]
+CATALOG = {"uri": f"sqlite:///{DATA}/catalog.db", "warehouse": f"file://{DATA}/iceberg"}
+
+
+@dg.asset(io_manager_key="files")
+def secret():
+    return pd.DataFrame({"n": [1], "name": ["Confidential"]})
+
+
+@dg.asset(io_manager_key="delta")
+def delta() -> pd.DataFrame:
+    return pd.DataFrame({"n": [2]})
+
+
+@dg.asset(io_manager_key="iceberg")
+def iceberg() -> pd.DataFrame:
+    return pd.DataFrame({"n": [5]})
+
+
+@dg.asset(partitions_def=dg.DynamicPartitionsDefinition(name="sites"))
+def sites():
+    return pd.DataFrame({"n": [3]})
+
+
+@dg.asset(metadata={"comity/data": comity.Table("main.declared", lambda: duckdb.connect(f"{DATA}/own.duckdb"))})
+def declared() -> None:
+    with duckdb.connect(f"{DATA}/own.duckdb") as connection:
+        connection.execute("create table declared as select 4 as n")
+
+
+managers = {
+    "files": GovernedFilesIOManager(base=f"{DATA}/files"),
+    "delta": DeltaLakePandasIOManager(root_uri=f"{DATA}/delta", storage_options=LocalConfig()),
+    "iceberg": PandasIcebergIOManager(name="lake", config=IcebergCatalogConfig(properties=CATALOG), namespace="lake"),
+}
+defs = govern(dg.Definitions([secret, delta, iceberg, sites, declared, *partner_assets()], resources=managers))
+if __name__ == "__main__":
+    load_catalog("lake", **CATALOG).create_namespace("lake")
+    instance = dg.DagsterInstance.get()
+    instance.add_dynamic_partitions("sites", ["a", "b"])
+    job = defs.resolve_implicit_global_asset_job_def()
+    job.execute_in_process(instance=instance, asset_selection=[secret.key, delta.key, iceberg.key, declared.key])
+    for key in "ab":
+        job.execute_in_process(instance=instance, asset_selection=[sites.key], partition_key=key)
+"""
+
+
+class Projects:
+    """A running node, whose directory is inside the directory of the projects that a test opens."""
+
+    def __init__(self, stack: ExitStack, scratch: Path) -> None:
+        self.here = stack.enter_context(run_study_harness())
+        self.member = create_query_member(self.here)
+        policy = build_policy_toml({"*/secret": "health", "*/**": "internal"})
+        self.here.create_coalition("own", [self.member], f'sealed = ["health"]\n{policy}', "")
+        self.file = self.member.home.parent / "definitions.py"
+        self._stack, self._scratch = stack, scratch
+
+    def open(self, code: str, is_canceled: Any = lambda: False) -> LazyProject:
+        self.file.write_text(code)
+        settings = RunnerSettings(str(self.member.home), "", [str(self.file)], "", 30, 1_024)
+        project = LazyProject(self.file, settings, self.member.bridge, lambda: self._scratch, is_canceled)
+        self._stack.callback(project.close)
+        return project
+
+
+@pytest.fixture
+def projects(tmp_path: Path) -> Iterator[Projects]:
+    with ExitStack() as stack:
+        yield Projects(stack, tmp_path)
+
+
+def look_up(name: str, *, admitted: bool = True, **fields: Any) -> PartitionLookup:
+    table = ExtractTableSpec(f"clinic.example/{name}", name, True, [""], [], ["n"])
+    return PartitionLookup(table, "", "staged", lambda *_: ReadResponse(admitted), **fields)
+
+
+@needs_landlock
+def test_project_cannot_reach_the_node(
+    projects: Projects, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, root = projects.member.home, projects.file.parent
+    monkeypatch.setenv("COMITY_MEMORY_DIR", str(tmp_path_factory.mktemp("memory")))
+    monkeypatch.setenv("COMITY_TOKEN", "secret")
+    (prepare_memory_folder() / "extract").touch()
+    (root / "notes.txt").write_text("notes")
+    (root / "link").symlink_to(home)
+    (root / "storage").mkdir()
+    (root / ".env").write_text(f"DAGSTER_HOME={root}")
+    (home / "keys").rename(root / "elsewhere")
+    (home / "keys").symlink_to(root / "elsewhere")
+    with pytest.raises(ProjectProcessError) as caught:
+        projects.open(f"MEMORY = {str(prepare_memory_folder())!r}\n{PROBES}").read(look_up("any"))
+    expected = {"read project", "create lock", "write temporary", "change mode"}
+    expected |= {
+        name for name, version in (("signal", 6), ("connect", 9)) if get_landlock_version() < version
+    }
+    assert set(json.loads(str(caught.value).rpartition(": ")[2])) == expected
+    assert home.stat().st_mode & 0o777 == 0o700
+
+
+def test_values_match_those_of_an_unconfined_read(projects: Projects) -> None:
+    project, local = projects.open(VALUES + DECLARED), dict[str, Any]()
+    exec(VALUES, local)  # noqa: S102
+    for name in ("kinds", "empty"):
+        frame = local["VALUES"][name]()
+        pooled: Any = concatenate_partitions(iter([project.read(look_up(name))]))
+        assert pooled.equals(concatenate_partitions(iter([frame])), check_metadata=True)
+        for columns in ([], ["id"]):
+            permitted = PermittedOutput(name, "", "allow", columns, all_columns=False)
+            there, here = ExtractTypeConverter(permitted), ExtractTypeConverter(permitted)
+            received = there.normalize_input(project.read(look_up(name, index_levels=there.index_levels)))
+            assert received.equals(here.normalize_input(frame), check_metadata=True)
+            assert ("id" in received.column_names, vars(there)) == (bool(columns), vars(here))
+    large = project.read(look_up("large"))
+    assert isinstance(large, ParquetTable)
+    before = pa.total_allocated_bytes()
+    assert max(pa.total_allocated_bytes() - before + part.nbytes for part in large.iter_batches()) < 8_000_000
+    assert large.read_all()["n"].equals(local["VALUES"]["large"]()["n"])
+    assert project.read(look_up("kinds", admitted=False)) is None
+    with pytest.raises(ProjectProcessError):
+        large.read_all()
+
+
+def test_rows_and_keys_need_an_admitted_check(projects: Projects) -> None:
+    careless = """
+from comity.protocol.exchange.sealing import SEAL_BYTES, SealedFileHeader
+
+def read(self, request):
+    request.check("0" * 64, 1)
+    request.key_of(SealedFileHeader("clinic.example/kinds", bytes(SEAL_BYTES)))
+    return kinds
+
+agent_reads.ProjectSource.read = read
+"""
+    project, headers = projects.open(VALUES + DECLARED + careless), []
+    with pytest.raises(ProjectProcessError):
+        project.read(look_up("kinds", admitted=False, key_of=headers.append))
+    assert not headers
+    assert project.read(look_up("kinds", key_of=headers.append)) is not None
+    assert len(headers) == 1
+
+
+def test_changed_module_is_detected_after_a_failed_load(projects: Projects) -> None:
+    part = projects.file.with_name("changing_part.py")
+    part.touch()
+    project = projects.open("import changing_part\nraise ValueError('broken')\n")
+    with pytest.raises(ProjectProcessError, match="broken"):
+        project.read(look_up("any"))
+    assert (project.is_loaded, project.has_changed()) == (True, False)
+    part.write_text("more = 1\n")
+    assert project.has_changed()
+
+
+def test_hanging_import_is_canceled_or_times_out(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
+    hang, began = "import threading\nthreading.Event().wait()", time.monotonic()
+    with pytest.raises(ProjectProcessError, match="canceled"):
+        projects.open(hang, lambda: time.monotonic() > began + 0.5).read(look_up("any"))
+    assert time.monotonic() - began < 10
+    monkeypatch.setattr(project_loading, "LOAD_TIMEOUT_S", 0.5)
+    with pytest.raises(ProjectProcessError, match=r"0\.5 s"):
+        projects.open(hang).read(look_up("any"))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a parent death signal")
+def test_process_dies_with_its_parent() -> None:
+    child = (
+        "import sys, threading; from comity.steps.agent_queries.confinement import *;"
+        "confine_project(ProjectAccess(['/'], [], []), int(sys.argv[1])); print(flush=True); threading.Event().wait(60)"
+    )
+    parent = (
+        f"import os, subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}, str(os.getpid())])"
+    )
+    with subprocess.Popen([sys.executable, "-c", parent], stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline()
+        process.kill()
+        # The pipe closes only when the child has exited too.
+        process.communicate(timeout=10)
+
+
+def test_agent_reads_sealed_partitioned_declared_and_lake_tables(projects: Projects) -> None:
+    member, root = projects.member, projects.file.parent
+    variables = {"DATA": str(root / "stored"), "DAGSTER_HOME": str(root / "instance")}
+    for folder in variables.values():
+        Path(folder).mkdir()
+    (root / ".env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+    projects.file.write_text(PIPELINE)
+    member.comity("node", "backup", root / "backup")
+    environment = build_clean_environment(COMITY_HOME=str(member.home), **variables)
+    subprocess.run([sys.executable, projects.file], env=environment, check=True)
+    update_node_config(member, agents_data=(str(projects.file),))
+    projects.here.restart(member)
+    agent = create_agent(member)
+    for name, total in {"sites": 6, "declared": 4, "delta": 2, "iceberg": 5, "secret": 1}.items():
+        result = agent.call_tool("query", sql=f"SELECT sum(n) FROM {name}")
+        assert result.get("rows") == [[total]], str(agent.list_tool_calls()[0])
+    assert not [path for path in (member.home / "extracts").rglob("*") if path.is_file()]
+    projects.file.write_text("import os\nos._exit(7)")
+    assert agent.call_tool("query", sql="FROM sites")["code"] == "data_unreadable"
+    assert "exit status 7" in str(agent.list_tool_calls()[0])
+
+
+def test_agent_reads_a_partners_asset_from_the_projects_exchange(tmp_path: Path) -> None:
+    exchange, file = str(tmp_path / "exchange"), tmp_path / "definitions.py"
+    file.write_text(
+        "import dagster as dg\n"
+        "from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets\n"
+        f"manager = GovernedFilesIOManager(base={str(tmp_path / 'own')!r}, exchange={exchange!r})\n"
+        f"defs = govern(dg.Definitions(partner_assets(exchange={exchange!r}), resources=dict(io_manager=manager)))\n"
+    )
+    Path(exchange).mkdir()
+    with run_study_harness() as here:
+        study = create_shared_study(here, shares=False)
+        study.release(store=comity.Files(tmp_path / "north", exchange=exchange, publish=["released"]))
+        rows = study.read(store=comity.Files(tmp_path / "institute", exchange=exchange))
+        update_node_config(study.institute, agents_data=(str(file),))
+        here.restart(study.institute)
+        agent = create_agent(study.institute, "--read", RELEASED)
+        result = agent.call_tool("query", sql=f'SELECT count(*) FROM "{RELEASED}"')
+        assert result.get("rows") == [[len(rows)]], str(agent.list_tool_calls()[0])
+
+
+def test_doctor_warns_without_landlock(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = NodeDirectory(projects.member.home)
+    context = DoctorContext(home, SystemClock(), os.environ)
+    context.config = replace(read_config(home.config), agents_data=("data", "/srv/definitions.py"))
+    for version, warned in ((0, ["/srv/definitions.py"]), (9, [])):
+        monkeypatch.setattr(doctor_machine, "get_landlock_version", lambda version=version: version)
+        assert [finding.about for finding in doctor_machine.check_project_confinement(context)] == warned
