@@ -57,6 +57,7 @@ _KEYS_BY_FILE_KIND: Final[tuple[tuple[str, frozenset[str]], ...]] = (
 
 _BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 _DISPLAY_CHARS_MAX: Final = 80
+_POSSIBLE_PASSWORD: Final = re.compile(r"(?<=://).*@.*|password\s*=.*")
 _AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of document))\)$")
 _KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
 _DUPLICATE_KEY_ERRORS: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
@@ -509,8 +510,9 @@ def _format_value_error(exc: Exception, value: Any, description: str, choices: S
     close_matches = difflib.get_close_matches(
         str(value), [name for name in choices if isinstance(name, str)], n=1
     )
+    shown = _POSSIBLE_PASSWORD.sub("...", repr(value))
     # Omit msgspec's message, because the regular expression in it doesn't help users.
-    return f"expected {description}, got {value!r:.{_DISPLAY_CHARS_MAX}}" + (
+    return f"expected {description}, got {shown:.{_DISPLAY_CHARS_MAX}}" + (
         f"; did you mean {close_matches[0]}?" if close_matches else ""
     )
 
