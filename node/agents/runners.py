@@ -25,6 +25,7 @@ from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.client.runner_pipe import (
+    DatabaseLoginsJob,
     Job,
     JobProcess,
     JobProcessError,
@@ -32,7 +33,7 @@ from comity.node.client.runner_pipe import (
     RunnerSettings,
     get_sealed_extracts_folder,
 )
-from comity.node.node_dir.config import Config
+from comity.node.node_dir.config import Config, is_database_url
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
@@ -71,6 +72,7 @@ def _delete_extract_folders(extracts: Path, name: str = "") -> None:
 class _Runner:
     program: JobProcess
     settings: RunnerSettings
+    logins: DatabaseLoginsJob
     lock: trio.Lock = field(default_factory=trio.Lock)
     sandbox_mechanisms: list[str] = field(default_factory=list[str])
     is_stale: bool = False
@@ -102,11 +104,17 @@ class _Runner:
                     self.settings.cancel_marker_path.touch()
             return stops_at is not None and time.monotonic() >= stops_at
 
+        def send_job() -> JobResult:
+            # Any job may start a new process, which has no logins yet.
+            if self.logins.urls:
+                self.program.run_job(self.logins, JOB_TIMEOUT_S, should_stop_waiting)
+            return self.program.run_job(job, JOB_TIMEOUT_S + self.settings.seconds, should_stop_waiting)
+
         try:
-            result = self.program.run_job(job, JOB_TIMEOUT_S + self.settings.seconds, should_stop_waiting)
+            result = send_job()
             if result.worn:
                 self.close()
-                result = self.program.run_job(job, JOB_TIMEOUT_S + self.settings.seconds, should_stop_waiting)
+                result = send_job()
         finally:
             if stops_at is not None:
                 self.settings.cancel_marker_path.unlink(missing_ok=True)
@@ -218,7 +226,8 @@ class RunnerManager:
                 )
             self.stop_idle_runner(idle)
         folder = self._folder / credential[:16]
-        data = [self._resolve_path(location) for location in dict.fromkeys(locations)]
+        urls = list(filter(is_database_url, locations))
+        data = [self._resolve_path(location) for location in dict.fromkeys(locations) if location not in urls]
         python, limits = config.agents_python, (config.agents_seconds, config.agents_memory_mb)
         if is_preview:
             python = config.results_python or python
@@ -229,12 +238,15 @@ class RunnerManager:
         python = self._resolve_path(python) or sys.executable
         # The user's project reads its settings from environment variables, and must connect to this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
+        # If there are URLs, the node's password is meant for them, and project code must not inherit it.
+        password = environment.pop("PGPASSWORD", "") if urls else ""
+        logins = DatabaseLoginsJob([] if is_preview else urls, password)
         if is_pool:
             # Additional OpenBLAS threads would spin on the CPU cores that the node needs for voting.
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_RUNNER_MODULE if is_pool else QUERY_RUNNER_MODULE
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
-        return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
+        return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings, logins)
 
     def _resolve_path(self, path: str) -> str:
         return str(self._home / Path(path).expanduser()) if path else ""

@@ -24,7 +24,7 @@ from comity.node.agents.delegations import Agent
 from comity.node.agents.upstream_classes import collect_upstream_classes
 from comity.node.client.agent_schemas import JOB
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.runner_pipe import ExtractTableSpec, TableToDescribe
+from comity.node.client.runner_pipe import DatabaseVersion, ExtractTableSpec, TableToDescribe
 from comity.node.client.step_schemas import (
     ColumnAnnotationSpec,
     InputSpec,
@@ -42,13 +42,16 @@ from comity.node.derived_state.assets import (
     require_governance,
     resolve_asset_id,
 )
+from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.step_responses import convert_obligation_for_step
 from comity.node.intents.drafting.deciding_coalitions import InputVersion, find_latest_input_version
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.notify.lineage_outbox import find_dataset_location
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_domain_assets
+from comity.protocol.bodies.engine_media_types import is_postgresql_table
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation, merge_reasons
 from comity.protocol.decision_inputs.code_reviews import build_sql_file_list
@@ -70,6 +73,7 @@ TABLES_MAX: Final = 64
 """The maximum number of tables in one SQL statement."""
 DESCRIBED_BYTES_MAX: Final = 64 * 1_048_576
 """The size of the largest version that the `assets` tool reads to determine column types."""
+DESCRIBED_ROWS_MAX: Final = 1_000_000
 PARQUET: Final = "application/vnd.apache.parquet"
 
 
@@ -126,8 +130,20 @@ class QueryTable:
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
         others = [term for term in terms if term not in groups]
         classes = collect_upstream_classes(self.asset, self.versions.values())
+        stored = {
+            version.body.partition: _describe_database_version(core, version)
+            for core, version in (self.list_records() if is_own else ())
+        }
         return ExtractTableSpec(
-            self.asset, path, is_own, list(self.versions), others, self.list_columns(), groups, classes
+            self.asset,
+            path,
+            is_own,
+            list(self.versions),
+            others,
+            self.list_columns(),
+            groups,
+            classes,
+            stored,
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
@@ -141,7 +157,11 @@ class QueryTable:
         """
         version = self.get_latest_record()[1]
         replacement_options = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
-        if version.body.content.size > DESCRIBED_BYTES_MAX:
+        content = version.body.content
+        if content.size > DESCRIBED_BYTES_MAX:
+            return None
+        # The size of a version that was hashed in its database says nothing about the size of its table.
+        if is_postgresql_table(content.media_type) and content.rows > DESCRIBED_ROWS_MAX:
             return None
         if any("class" in options for options in replacement_options):
             return None
@@ -153,6 +173,19 @@ class QueryTable:
         return TableToDescribe(
             newest.to_runner_table(), version.id.hex(), realm, replace(permitted, columns=unchanged_columns)
         )
+
+
+def _describe_database_version(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> DatabaseVersion:
+    body = version.body
+    relation = find_version_relation(core, version) if core.coalitions.node_state.is_available else None
+    name = ""
+    if relation is not None:
+        name = relation.name if relation.adapter == "postgres" else ""
+    elif dataset := find_dataset_location(core, version.header.realm, body.asset, body.partition):
+        name = dataset.name if dataset.namespace.startswith("postgres://") else ""
+    return DatabaseVersion(body.content.media_type, body.content.rows, name)
 
 
 def list_agent_partitions(agent: Agent, asset: str) -> list[str]:

@@ -50,6 +50,8 @@ class RunnerSettings(msgspec.Struct, frozen=True):
 
     Most values come from the `[agents]` section of the node's settings, and all paths are absolute. `folder` is the
     directory for extracts, and exists only as long as the runner does.
+
+    These settings appear on the runner's command line, so database URLs are sent in a `DatabaseLoginsJob` instead.
     """
 
     home: str
@@ -74,6 +76,27 @@ def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
     return prepare_memory_folder(create=create) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
+class DatabaseLoginsJob(msgspec.Struct, frozen=True, tag="DatabaseLogins"):
+    """A job that gives the runner the database URLs from the node's settings, and the node's `PGPASSWORD`."""
+
+    urls: list[str]
+    default_password: str = ""
+
+    def __repr__(self) -> str:
+        return "DatabaseLoginsJob(...)"
+
+
+class DatabaseVersion(msgspec.Struct, frozen=True):
+    """The facts with which a version is looked up in a database.
+
+    `table_name` is the database, schema, and name of its table, joined by dots, if it was written to PostgreSQL.
+    """
+
+    media_type: str
+    rows: int | None = None
+    table_name: str = ""
+
+
 class ExtractTableSpec(msgspec.Struct, frozen=True):
     """One table of an extract, which is the policy-restricted copy of the data that a query runs against.
 
@@ -90,6 +113,7 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
             there.
         upstream_classes: the classes that a column could inherit by name from the table or its ancestors. Each is
             paired with the hex keys (short hashes) of those names.
+        database_versions: the facts with which each partition is looked up in a database.
     """
 
     asset: str
@@ -100,6 +124,7 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
     columns: list[str] = []
     met_groups: list[CodedReason] = []
     upstream_classes: list[tuple[str, str]] = []
+    database_versions: dict[str, DatabaseVersion] = {}
 
 
 class PermittedStep(msgspec.Struct, frozen=True):
@@ -264,6 +289,7 @@ Job: TypeAlias = (
     ParseJob
     | QueryJob
     | DescribeJob
+    | DatabaseLoginsJob
     | ResultPreviewJob
     | CheckOfferJob
     | RebuildHistoryJob

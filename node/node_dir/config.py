@@ -78,6 +78,7 @@ _UNSAFE_GROUP_CLAIMS: Final = ("email", "emails", "mail", "name", "preferred_use
 """OpenID Connect claims that can't be used for access control, because they can be changed or reassigned to another
 person.
 """
+_CONNECTION_STRING: Final = re.compile(r"://|(^|[\s;])(host|dbname|password)\s*=", re.IGNORECASE)
 
 Security: TypeAlias = Literal["noise", "tls"]
 LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
@@ -88,7 +89,25 @@ def _parse_path(value: Any) -> Path:
     text = msgspec.convert(value, str)
     if not 1 <= len(text.encode()) <= PATH_BYTES_MAX or "\0" in text:
         raise ValueError("the path is empty, too long, or contains a null character")
+    if _CONNECTION_STRING.search(text):
+        raise ValueError("the value is a URL or a connection string")
     return Path(text)
+
+
+def is_database_url(location: str) -> bool:
+    """Check whether an item of the `[agents] data` setting is a database URL instead of a path."""
+    return location.startswith(("postgresql://", "postgres://"))
+
+
+def _parse_data_location(text: str) -> str | Path:
+    # The text may contain a password, so no message includes it.
+    if is_database_url(text):
+        if not re.fullmatch(r"\w+://([^@/\s]*@)?[^@\s]*", text) or not text.isprintable():
+            raise ValueError("invalid URL (percent-encode any space, @, or / in the user name or password)")
+        return text
+    if _CONNECTION_STRING.search(text):
+        raise ValueError("the only supported connection strings are URLs that start with postgresql://")
+    return _parse_path(text)
 
 
 def _allow_empty(parse: Callable[[str], object]) -> Callable[[Any], str]:
@@ -561,15 +580,16 @@ class Config:
     agents_data: Annotated[
         tuple[str, ...],
         TomlFormat(
-            f"a list of at most {NAMES_MAX} paths ({_PATH_FORMAT} each)",
-            _build_list_parser(_parse_path, "paths"),
+            f"a list of at most {NAMES_MAX} paths ({_PATH_FORMAT} each) or PostgreSQL URLs",
+            _build_list_parser(_parse_data_location, "locations"),
         ),
         (
-            "Paths to the data that agents may query, relative to the node directory. The node never writes"
-            " to these paths."
+            "The locations of the data that agents may query. Paths are relative to the node directory. The"
+            " node never writes to these locations."
         ),
         (
-            "Each path is one of the following: a directory that contains copies from partners or files"
+            "Each location is one of the following: a PostgreSQL URL with a read-only login, such as"
+            " `postgresql://reader@db.example/shop`; a directory that contains copies from partners or files"
             " written by `GovernedFilesIOManager`, `comity.step`, or `comity exec`;"
         ),
         (
@@ -578,7 +598,7 @@ class Config:
         ),
         "or a Python file that contains Dagster definitions.",
         _ExampleValue(("/srv/data", "/srv/project/definitions.py")),
-    ] = ()
+    ] = field(default=(), repr=False)
     agents_results: Annotated[
         str,
         TomlFormat(f"a directory path ({_PATH_FORMAT})", _allow_empty(_parse_path)),

@@ -56,6 +56,10 @@ def is_engine_table(media_type: str) -> bool:
     return media_type.startswith(ENGINE_TABLE)
 
 
+def is_postgresql_table(media_type: str) -> bool:
+    return media_type.startswith(f"{ENGINE_TABLE}; dialect=postgresql;")
+
+
 def is_written_externally(media_type: str) -> bool:
     """Check whether the media type says that another program wrote the table, so Comity withheld nothing."""
     return _CHECKED in media_type

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol, TypeAlias, cast
 
-from comity.node.client import ReadResponse
+from comity.node.client import PermittedOutput, ReadResponse
 from comity.node.client.result_preview_schemas import ResultPreviewJob, VersionContent
 from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
 from comity.protocol.bodies.engine_media_types import is_engine_table
@@ -84,6 +84,8 @@ class PartitionLookup:
 
     Some versions are stored apart from production data. The `way` field says which folder to search for them, such as
     `preview/pr-12` for a preview. The folder name comes from `get_output_folder`.
+
+    If `permitted` is set, a source may return nulls for the columns that the permit neither allows nor reads.
     """
 
     table: ExtractTableSpec
@@ -93,6 +95,7 @@ class PartitionLookup:
     key_of: KeyLookup | None = None
     index_levels: Literal["all", "named", "none"] = "all"
     """The levels of a pandas index that become columns, if the source has to convert a DataFrame to Arrow."""
+    permitted: PermittedOutput | None = None
 
     @property
     def path(self) -> tuple[str, ...]:

@@ -41,7 +41,8 @@ _UNWRAP_STEPS_MAX: Final = 12
 """
 _SAFE_ERROR_PHRASES: Final = re.compile(
     r"refused|timed? ?out|authentication failed|does not exist|no such file|permission denied|could not set lock"
-    r"|different configuration|too many|host name|certificate|environment variable|missing required config",
+    r"|different configuration|too many|host name|certificate|environment variable|missing required config"
+    r"|no password supplied|not permitted to log in|pg_hba.conf",
     re.IGNORECASE,
 )
 """The only phrases from a connection error that a message may repeat. The rest of the error may contain a password."""
