@@ -37,6 +37,7 @@ from comity.node.client import (
 )
 from comity.node.client.result_preview_schemas import ResultPreviewJob
 from comity.node.client.runner_pipe import (
+    DatabaseLoginsJob,
     DescribeJob,
     Job,
     JobProcess,
@@ -51,6 +52,7 @@ from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result
+from comity.steps.agent_queries.database_source import DatabaseSource
 from comity.steps.agent_queries.extracts import DataUnreadableError, Extract, SealedDataOnDiskError
 from comity.steps.agent_queries.nested_columns import NestedColumnCheck
 from comity.steps.agent_queries.nested_names import NestedNames
@@ -129,6 +131,7 @@ class Runner:
             for path in settings.data
             if path.endswith(".py")
         ]
+        self._databases = DatabaseSource(self._is_cancelled)
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
@@ -170,6 +173,9 @@ class Runner:
 
     def handle_job(self, job: Job) -> JobResult:
         """Run a job and return its result. Expected errors are reported in the result instead of being raised."""
+        if isinstance(job, DatabaseLoginsJob):
+            self._databases.logins = job
+            return JobResult()
         if isinstance(job, ResultPreviewJob):
             return preview_result(job, self._settings)
         if any(project.has_changed() for project in self._projects):
@@ -358,12 +364,14 @@ class Runner:
         Dagster projects come last, because they take seconds to load.
         """
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
-        sources = [*create_sources([path for path in paths if not path.endswith(".py")]), *self._projects]
+        files = create_sources([path for path in paths if not path.endswith(".py")])
+        sources = [*files, self._databases, *self._projects]
         ordered_sources: list[DataSource] = []
         ordered_sources += [_MoveToFrontSource(source, ordered_sources) for source in sources]
         try:
             yield ordered_sources
         finally:
+            self._databases.release()
             for project in self._projects:
                 project.release()
 
