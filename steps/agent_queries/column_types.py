@@ -92,21 +92,24 @@ class ExtractTypeConverter:
         self._seen_types: dict[str, dict[tuple[str, ...], Any]] = defaultdict(dict)
         """The Arrow types seen for each column, keyed by the SQL types that the column's leaves are cast to."""
         self._rejected_columns: dict[str, str] = {}
+        self._decimal_types: dict[_LeafKey, set[Any]] = defaultdict(set)
 
     @redact_errors
     def normalize_input(self, value: Any, inspect: Callable[[Any], None] | None = None) -> Any:
         """Convert a loaded table to plain Arrow types, so that a permit can be applied to it.
 
         `inspect` is called with the table as an Arrow table or a `ParquetTable`, before any types are converted.
+        For a reader, it is called with each batch when that batch is read.
 
         Raises:
             `UnwritableError`: if the value is not a table, or if Arrow can't represent one of its columns.
         """
         if isinstance(value, pd.DataFrame):
             value = convert_frame_for_extract(value, self.index_levels)
-        table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
+        is_streamed = isinstance(value, (ParquetTable, pa.RecordBatchReader))
+        table = value if is_streamed else convert_to_arrow(value)
         if inspect is not None:
-            inspect(table)
+            table = _inspect_table(table, inspect)
         metadata = get_schema_metadata(table.schema)
         # DuckDB displays a pandas duration of 26 hours as one day and two hours.
         self._has_days = (
@@ -124,7 +127,7 @@ class ExtractTypeConverter:
         if not names:
             return table
         unwrap = functools.partial(_map_columns, names=names, transform=self._unwrap_leaf)
-        return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
+        return _build_transforming_reader(table, unwrap) if is_streamed else unwrap(table)
 
     def _unwrap_leaf(self, name: str, array: Any, leaf_index: int) -> Any:
         arrow_type, leaf = array.type, (name.casefold(), leaf_index)
@@ -161,6 +164,7 @@ class ExtractTypeConverter:
             type_hints = [
                 self._type_hints.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))
             ]
+            self._reject_incompatible_decimals(field.name, leaves)
             if unsupported_type := max(map(_get_unsupported_type_name, leaves, type_hints)):
                 self._rejected_columns[field.name] = (
                     f"Its type, {unsupported_type}, is not supported. Cast it to another type in the asset"
@@ -180,6 +184,18 @@ class ExtractTypeConverter:
         return BatchedTable(
             self._convert_table_for_parquet(_create_empty_table(batches.schema), names).schema, tables
         )
+
+    def _reject_incompatible_decimals(self, name: str, leaves: Sequence[Any]) -> None:
+        """Reject a column if DuckDB would have to round its values to combine the table's partitions."""
+        for leaf_index, leaf in enumerate(leaves):
+            if pa.types.is_decimal(leaf):
+                seen = self._decimal_types[name.casefold(), leaf_index]
+                seen.add(leaf)
+                whole_digits = max(decimal.precision - decimal.scale for decimal in seen)
+                if whole_digits + max(decimal.scale for decimal in seen) > _DIGITS_MAX:
+                    self._rejected_columns[name] = (
+                        f"Its partitions together need more than {_DIGITS_MAX} digits. Round it in the asset"
+                    )
 
     @redact_errors
     def _convert_table_for_parquet(self, table: Table, names: Sequence[str]) -> Table:
@@ -362,9 +378,24 @@ def read_query_result(result: ParquetTable) -> Any:
     )
 
 
-def _build_transforming_reader(table: ParquetTable, transform: Callable[[Table], Table]) -> Any:
-    """Return a batch reader that applies `transform` to each batch of a Parquet file."""
-    batches = (part for batch in to_batch_reader(table) for part in transform(pa.table(batch)).to_batches())
+def _inspect_table(table: Any, inspect: Callable[[Any], None]) -> Any:
+    """Pass a table to `inspect`, and return it. A reader can be read only once, so its batches are inspected lazily."""
+    if not isinstance(table, pa.RecordBatchReader):
+        inspect(table)
+        return table
+
+    def inspect_batch(batch: Table) -> Table:
+        batch = batch.replace_schema_metadata(table.schema.metadata)
+        inspect(batch)
+        return batch
+
+    return _build_transforming_reader(table, inspect_batch)
+
+
+def _build_transforming_reader(table: Any, transform: Callable[[Table], Table]) -> Any:
+    """Return a batch reader that applies `transform` to each batch of a Parquet file or of another reader."""
+    reader = to_batch_reader(table) if isinstance(table, ParquetTable) else table
+    batches = (part for batch in reader for part in transform(pa.table(batch)).to_batches())
     return pa.RecordBatchReader.from_batches(transform(_create_empty_table(table.schema)).schema, batches)
 
 

@@ -179,7 +179,7 @@ def _write_table(
 
     values: Iterator[object] = (
         types.normalize_input(
-            read_partition(extract, lifecycle, table, key, sources, types.index_levels), inspect
+            read_partition(extract, lifecycle, table, key, sources, types.index_levels, permitted), inspect
         )
         for key in table.partitions
     )
@@ -226,6 +226,7 @@ def read_partition(
     partition: str,
     sources: Sequence[DataSource],
     index_levels: Literal["all", "named", "none"] = "all",
+    permitted: PermittedOutput | None = None,
 ) -> object:
     """Search the configured data locations for a partition, and return the first copy that matches its record.
 
@@ -258,6 +259,7 @@ def read_partition(
                     verify_content,
                     get_decryption_key,
                     index_levels,
+                    permitted,
                 )
             )
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -288,9 +290,10 @@ def _skip_empty_partitions(values: Iterator[Any]) -> Iterator[Any]:
         yield last
 
 
-def concatenate_partitions(values: Iterator[object]) -> object:
+def concatenate_partitions(values: Iterator[Any]) -> object:
     tables = [
-        part.read_all() if isinstance(part, ParquetTable) else convert_to_arrow(part) for part in values
+        part.read_all() if isinstance(part, (ParquetTable, pa.RecordBatchReader)) else convert_to_arrow(part)
+        for part in values
     ]
     try:
         return concat_partition_tables(tables)
