@@ -36,6 +36,7 @@ POLICY = build_policy_toml(
     {
         "*/flagged": f"health\n{FLAGGED_CLASSES}",
         "*/people": 'internal\ncolumns = { id = "plain", name = "identifier" }',
+        "*/events": 'internal\ncolumn_classes = { identifier = ["name"] }',
         "*/**": "internal",
     }
 )
@@ -104,7 +105,7 @@ class Warehouse:
             return self.node.bridge.verify_input(ReadRequest("", asset, digest, size))
 
         version = DatabaseVersion(check("00" * 32, 0).media_type, None, f"postgres.{asset}.{asset}")
-        table = ExtractTableSpec(asset, asset, True, [""], [], ["id"], [], {"": version})
+        table = ExtractTableSpec(asset, asset, True, [""], [], ["id"], database_versions={"": version})
         try:
             yield lambda: source.read(PartitionLookup(table, "", "staged", check))
         finally:
@@ -130,6 +131,23 @@ def test_values_arrive_exactly_from_table_with_awkward_name(warehouse):
     assert warehouse.agent.query_rows(f"SELECT {columns} FROM exact ORDER BY 1") == [
         ("1800000000000000001", "0.100", True, "infinity", "1767225600000001"),
         (None, "12345678901234567890.123", False, "-infinity", None),
+    ]
+
+
+@pytest.mark.slow
+def test_nested_column_is_withheld_if_only_its_last_row_has_a_protected_key(warehouse):
+    warehouse.run("create type address as (street text, city text)")
+    warehouse.write(
+        "events",
+        """select id, jsonb_build_object(case id when 120000 then 'name' else 'page' end, id) as payload,
+        jsonb_build_object('page', id) as harmless, row('a', 'b')::address as composite
+        from generate_series(1, 120000) as id order by id""",
+    )
+    response = warehouse.agent.call_tool("query", sql="FROM events LIMIT 1")
+    assert response["outcome"] == "restrict"
+    assert [column["name"] for column in response["columns"]] == ["id", "harmless"]
+    assert warehouse.agent.query_rows("SELECT count(*), max(harmless.page::INT) FROM events") == [
+        (120_000,) * 2
     ]
 
 
