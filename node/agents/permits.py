@@ -1,6 +1,7 @@
 """Obtains the permits for an agent's call, and decides whether an earlier permit can be reused for another query.
 
-A permit can be reused only as long as a new request would get the same decision.
+A permit can be reused only as long as a new request would get the same decision, and never for other SQL that an
+approver has declined. The records of a request that has returned data must not show it as waiting or blocked.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final, Literal, TypeVar
 import trio
 
 from comity.attestation.evaluation.claims import list_permitted_groups
-from comity.attestation.evaluation.evaluation_context import EvaluationFault
+from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.tracked_intent import TrackedIntent, extract_decisive_fields
 from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
@@ -21,6 +22,7 @@ from comity.node.access_checks.request import AccessRequest, Remedy, list_step_p
 from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.agents.delegations import Agent
+from comity.node.agents.drafts import require_readable_sources
 from comity.node.agents.tables import QueryTable
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import PermittedStep
@@ -29,7 +31,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.agents import get_agent_requests
+from comity.node.derived_state.approvers import list_intent_approvals
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.query_approvals import is_agent_read, is_statement_declined
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions, intent_submission
@@ -40,6 +44,7 @@ from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluat
 from comity.node.intents.drafting.filter_lists import add_filter_list_inputs
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.contradictions import VersionSlot
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.code_reviews import compute_sql_source_digest
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
@@ -80,6 +85,10 @@ class PermittedCall:
             async with self.calls.acquire_worker_thread(self.agent.subject, is_counted=self.is_counted):
                 return await self.service.call(function, *arguments)
         raise AssertionError("unreachable code: nothing cancels this scope")
+
+    def _require_readable_sources(self, tables: list[QueryTable]) -> None:
+        for table in tables:
+            require_readable_sources(self.agent, table, self.request, self.defaults())
 
     def _get_filter_list_versions(self, tables: list[QueryTable], asset: str) -> object:
         """Return the latest version of each filter list that may apply to an agent's call.
@@ -149,20 +158,73 @@ class PermittedCall:
                 catalogue.build_base_step(request, [], context), StepResponse("", "execute")
             ), []
         for earlier in await self._call_on_worker_thread(self._find_reusable_requests):
+            if await self._call_on_worker_thread(self._would_override_decline, earlier.intents[0]):
+                continue
             reusable = await self._call_on_worker_thread(
                 self._find_reusable_decision, earlier, tables, context
             )
             if reusable is not None and reusable[0].answer.outcome in PERMITTED_OUTCOMES:
-                response = await self._await_votes(reusable[0].answer, None)
-                if response.outcome in PERMITTED_OUTCOMES:
-                    request.intents, request.opens = [response.intent], earlier.id == request.id
-                    return PermittedStep(reusable[0].form, response), reusable[1]
+                with suppress(StaleDecisionError):
+                    response = await self._await_votes(reusable[0].answer, None)
+                    if response.outcome in PERMITTED_OUTCOMES:
+                        request.intents, request.opens = [response.intent], earlier.id == request.id
+                        return PermittedStep(reusable[0].form, response), reusable[1]
             self.outdated.append(earlier.intents[0])
         step = await self._call_on_worker_thread(
             catalogue.build_extract_step, catalogue.build_base_step(request, tables, context), tables, member
         )
         request.intents, request.opens = [], True
-        return PermittedStep(step, await self._submit_and_await_votes(step, deadline)), tables
+        served_runs = await self._call_on_worker_thread(self._list_served_runs)
+        response = await self._submit_and_await_votes(replace(step, going=served_runs), deadline)
+        return PermittedStep(step, response), tables
+
+    def _list_served_runs(self) -> list[str]:
+        """List the requests with this SQL that were served under outdated intents, which must not be resumed."""
+        requests, runs = get_agent_requests(self.service.core), list[str]()
+        for intent in set(self.outdated):
+            served = requests.list_finished_under_intent(self.request.agent, intent)
+            runs += [earlier.id for earlier in served if earlier.opens]
+        return runs
+
+    def _would_override_decline(self, intent: str) -> bool:
+        """Check whether `intent` was approved for other SQL, and an approver has declined this request's SQL."""
+        statement, extracts, is_approved = self.request.statement, set[str](), False
+        digest = statement.compute_digest() if statement is not None else b""
+        for core, intent_id in list_linked_intents(self.service.core, bytes.fromhex(intent)):
+            record = core.record_set.get(intent_id, Intent)
+            if record is not None and record.body.code.digest != digest:
+                extracts.update(group.asset for group in record.body.classes)
+                is_approved = is_approved or bool(list_intent_approvals(core, record))
+        return is_approved and is_statement_declined(self.service.core, extracts, digest)
+
+    def _commit_to_serving(self, tables: list[QueryTable], extract: StepResponse) -> None:
+        """Repeat the node's own checks before data is returned or stored, and withdraw the intents that still wait.
+
+        Raises:
+            `StaleDecisionError`: if the SQL was declined during the call.
+            `RequestRefusedError`: `source_restricted`, or `request_over` if the request's own intent has failed.
+        """
+        request, cores = self.request, self.service.core.coalitions
+        if not extract.intent or request.statement is None:
+            return
+        self._require_readable_sources(tables)
+        if self._would_override_decline(extract.intent):
+            raise StaleDecisionError
+        if any(core.store.list_intents(run=request.id, status=("refused", "expired")) for core in cores):
+            message = "This request was refused or expired while it was waiting."
+            raise RequestRefusedError("request_over", message, 409, "Submit the request again.")
+        in_use = {
+            intent for _, intent in list_linked_intents(self.service.core, bytes.fromhex(extract.intent))
+        }
+        same_query = (request.agent, request.purpose, request.statement.compute_digest())
+        for core in cores:
+            for intent in [tracked.intent for tracked in core.requester.list_active_intents()]:
+                body = intent.body
+                is_same = (
+                    is_agent_read(body) and (body.requester, body.purpose, body.code.digest) == same_query
+                )
+                if intent.id not in in_use and (is_same or body.run.run == request.id):
+                    decisions.withdraw_undecided([(core, intent.id)])
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
         """Return the agent's earlier requests whose permits the current request might reuse, smallest extract first.
@@ -227,6 +289,7 @@ class PermittedCall:
                 tables_by_asset.get(name) or catalogue.require_queryable_table(self.agent, name)
                 for name in earlier.versions
             ]
+            self._require_readable_sources([table for table in extract_tables if table not in tables])
             step = catalogue.build_base_step(earlier, extract_tables, context)
             step = catalogue.build_extract_step(step, extract_tables, self.agent.first_credential.member)
             if self._matches_existing_intent(step, intent):
@@ -255,7 +318,10 @@ class PermittedCall:
         intent, vote_deadline = bytes.fromhex(response.intent), trio.current_time() + VOTE_TIMEOUT_S
         while True:
             response = await self._call_on_worker_thread(_refresh_step_response, self.service.core, intent)
-            is_voted = response.outcome == "held" or bool(response.needs or response.causes)
+            is_voted = bool(response.needs or response.causes)
+            if response.outcome == "held":
+                # Members that are online vote shortly, for example once a new policy has taken effect.
+                is_voted = not response.votes.keys() <= self.service.get_reachable_members()
             until = max(deadline or 0.0, 0.0 if is_voted else vote_deadline)
             if (
                 response.outcome not in PENDING_OUTCOMES
@@ -281,11 +347,19 @@ def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
     """Return an intent's status, and request a new vote if its permit is stale.
 
     A permit is stale if it has expired or can no longer be used, or if this node would now vote differently.
+
+    Raises:
+        `StaleDecisionError`: if data was returned under the intent, and it would now be deferred or refused. The caller
+            then submits a new intent, so that a served request is never recorded as waiting or blocked.
     """
     response, is_stale = decisions.resolve_step_decision(core, intent), False
+    linked = list_linked_intents(core, intent)
+    if response.outcome == "defer" and "defer" in response.votes.values() and _has_served(core, intent):
+        decisions.withdraw_undecided(linked)
+        raise StaleDecisionError
     if response.outcome not in PERMITTED_OUTCOMES:
         return response
-    for coalition, local_intent in list_linked_intents(core, intent):
+    for coalition, local_intent in linked:
         tracked = coalition.requester.get_tracked_intent(local_intent)
         if (
             tracked is None
@@ -293,9 +367,36 @@ def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
             or intent_submission.has_lapsed_permit(coalition, local_intent)
             or _would_vote_differently(coalition, tracked)
         ):
+            if tracked is not None and _would_block(coalition, tracked) and _has_served(core, intent):
+                raise StaleDecisionError
             coalition.retry_vote_request(local_intent)
             is_stale = True
     return StepResponse(response.intent, "defer") if is_stale else response
+
+
+def _has_served(core: CoalitionCore, intent: bytes) -> bool:
+    """Check whether an agent may have received data under one of an intent's permits."""
+    core = core.coalitions.find_core_with_record(intent, core)
+    tracked = core.requester.get_tracked_intent(intent)
+    if tracked is None or not core.store.find_by_subject(intent, "permit", limit=1):
+        return False
+    return bool(
+        get_agent_requests(core).list_finished_under_intent(tracked.intent.body.requester, intent.hex())
+    )
+
+
+def _evaluate_again(core: CoalitionCore, tracked: TrackedIntent) -> Evaluation | EvaluationFault:
+    offered = tuple(offer.record for offer in tracked.offered)
+    return evaluate_vote_request(
+        build_draft_evaluation_context(core, IntentDraft(tracked.intent.record, offered, b"", b""))
+    )
+
+
+def _would_block(core: CoalitionCore, tracked: TrackedIntent) -> bool:
+    evaluation = _evaluate_again(core, tracked)
+    return isinstance(evaluation, Evaluation) and any(
+        group.outcome.mode.value not in PERMITTED_OUTCOMES for group in evaluation.classes
+    )
 
 
 def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool:
@@ -306,10 +407,7 @@ def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool
     own_vote = tracked.votes.get(core.identity.member)
     if own_vote is None:
         return False
-    offered = tuple(offer.record for offer in tracked.offered)
-    evaluation = evaluate_vote_request(
-        build_draft_evaluation_context(core, IntentDraft(tracked.intent.record, offered, b"", b""))
-    )
+    evaluation = _evaluate_again(core, tracked)
     return isinstance(evaluation, EvaluationFault) or extract_decisive_fields(
         evaluation.classes
     ) != extract_decisive_fields(own_vote.body.judgements)

@@ -18,6 +18,7 @@ from comity.node.access_checks.authorization import AccessGrant
 from comity.node.agents import tables as catalogue
 from comity.node.agents import tool_responses
 from comity.node.agents.delegations import authenticate_agent_call, verify_agent_tickets
+from comity.node.agents.drafts import trace_column_sources
 from comity.node.agents.permits import (
     STATEMENT_ERROR_CODES,
     StaleDecisionError,
@@ -204,6 +205,7 @@ class _ToolCall(CatalogCall):
                 self.at.dependencies.home, tool_arguments.sql
             )
             agent, parts, agent_tables = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
+            self._require_readable_sources(tables)
             if tables:
                 response, agent_tables = self._explain_tables(tables, parsed.context)
                 parts.append(
@@ -428,6 +430,7 @@ class _ToolCall(CatalogCall):
         """
         request = self.request
         parsed, names, tables = await self._parse_and_find_tables(tool_arguments.sql)
+        await self._call_on_worker_thread(self._require_readable_sources, tables)
         lists = await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset)
 
         async def require_unchanged_decisions(*decisions: PermittedStep, may_have_waited: bool) -> None:
@@ -462,7 +465,7 @@ class _ToolCall(CatalogCall):
             # A database error can quote data, so it needs the same access checks as rows.
             if exc.job_result.detail:
                 await require_unchanged_decisions(extract, may_have_waited=False)
-                await self._call_on_worker_thread(authorize_extract_access, self.at.core, extract.answer)
+                await self._call_on_worker_thread(self._authorize_rows, tables, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise StaleDecisionError from exc
             if len(extract_tables) > len(tables) and exc.code not in STATEMENT_ERROR_CODES:
@@ -474,7 +477,7 @@ class _ToolCall(CatalogCall):
             await require_unchanged_decisions(extract, may_have_waited=False)
             return await self._call_on_worker_thread(
                 lambda: self._build_authorized_rows_response(
-                    authorize_extract_access(self.at.core, extract.answer), job_result, tables, extract.answer
+                    self._authorize_rows(tables, extract.answer), job_result, tables, extract.answer
                 )
             )
         step = catalogue.build_result_step(
@@ -488,6 +491,7 @@ class _ToolCall(CatalogCall):
         await require_unchanged_decisions(
             extract, PermittedStep(step, decision), may_have_waited=deadline is not None
         )
+        await self._call_on_worker_thread(self._prepare_to_store, tables, extract.answer, job_result)
         job_result = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
         request.version = job_result.version
         if extract.answer.outcome == "restrict":
@@ -514,6 +518,19 @@ class _ToolCall(CatalogCall):
             rows = min(tool_arguments.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
             job = msgspec.structs.replace(job, rows=rows, rows_bytes=_get_size_limit(tool_arguments))
         return job
+
+    def _authorize_rows(
+        self, tables: list[QueryTable], extract: StepResponse
+    ) -> AccessGrant[Literal["extract"]]:
+        grant = authorize_extract_access(self.at.core, extract)
+        self._commit_to_serving(tables, extract)
+        return grant
+
+    def _prepare_to_store(self, tables: list[QueryTable], extract: StepResponse, result: JobResult) -> None:
+        """Save a result's column lineage before its version is recorded, so that a crash can't separate the two."""
+        self._commit_to_serving(tables, extract)
+        self.request.column_sources = trace_column_sources(tables, extract.outputs, result.notes)
+        get_agent_requests(self.at.core).save(self.request)
 
     def _build_authorized_rows_response(
         self,

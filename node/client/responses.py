@@ -149,6 +149,8 @@ class WaitingIntent(WaitingSummary):
     """Up to eight input versions that are read by some, but not all, of the waiting intents for the same assets."""
     inputs_differ_more: int
     """The number of additional versions that are not listed in `inputs_differ`."""
+    facts: NotRequired[list[RequestFact]]
+    """For an agent's query, what an approval would cover, and the earlier declines on the same tables."""
 
 
 class PermittedPart(TypedDict):

@@ -1,7 +1,8 @@
 """Lists the people who declined to approve an intent, with their reasons, so that the requester can see them.
 
-Declining is purely informational: no vote takes it into account. Anyone who is eligible may still approve, including
-the person who declined. A person is listed only if an approval from them would currently help to unblock the intent.
+No vote takes a decline into account. Anyone who is eligible may still approve, including the person who declined. A
+person is listed only if an approval from them would currently help to unblock the intent. For the effect of a decline
+on an agent's other requests, see `comity.node.derived_state.query_approvals`.
 
 These functions run in the node's worker thread.
 
@@ -29,8 +30,8 @@ from comity.node.derived_state.cause_display import annotate_causes_with_outcome
 from comity.node.derived_state.code_reviews import add_review_details_to_needs
 from comity.node.derived_state.intent_status import is_intent_open, summarize_partner_votes
 from comity.node.messages.escaping import quote_if_needed
-from comity.protocol.bodies.execution import Intent, Observation
-from comity.protocol.serialization.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Intent, Observation, Vote
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 CLOCK_SKEW_S_MAX: Final = 300
 """How far ahead of this node's clock a person's clock may be."""
@@ -51,6 +52,13 @@ def list_declined_approvals(
     """
     if not required_classes or not is_intent_open(core, intent):
         return []
+    return list_declines(core, intent, required_classes)
+
+
+def list_declines(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], required_classes: AbstractSet[str]
+) -> list[DeclinedApproval]:
+    """List an intent's declines like `list_declined_approvals`, whether or not the intent is open."""
     declines = (
         _list_declines_since_approval(core, statements, intent)
         for statements in group_statements_by_person(core, intent)
@@ -76,6 +84,9 @@ def _list_declines_since_approval(
         if statement.header.at > latest:
             continue
         invalid_reason = find_invalid_approval_reason(core, statement, intent)
+        if invalid_reason == "requester_unknown":
+            # A decline still applies after the agent's credential has been replaced.
+            invalid_reason = ""
         if statement.body.claim == "approval" and invalid_reason in ("", "expired", "withdrawn"):
             break
         if statement.body.claim == DECLINED and not invalid_reason:
@@ -126,6 +137,16 @@ def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]
     causes = [*summary["causes"], *annotate_causes_with_outcomes(core, build_decline_causes(rows))]
     needs = add_review_details_to_needs(core, intent, (CodedReason(**need) for need in summary["needs"]))
     return {**summary, "causes": causes, "needs": list(map(reason_to_json, needs)), "declined": rows}
+
+
+def collect_requested_approval_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
+    """Return the authority classes whose approval any vote on an intent has asked for, including those since given."""
+    classes = set[str]()
+    for vote in filter_by_body_type(Vote, core.record_set.list_by_subject(intent.id)):
+        for evaluation in vote.body.judgements:
+            needs = (need for need in evaluation.outcome.needs if need.code == "approval")
+            classes.update(str(need.parameters.get("class")) for need in needs)
+    return frozenset(classes)
 
 
 def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:

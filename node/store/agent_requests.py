@@ -57,6 +57,7 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
         opens: whether this request submitted a new intent (the first entry of `intents`) instead of reusing an earlier
             request's. Later queries may reuse the new intent's permit.
         detail: the reason for a failure, intended for the organization's staff. It may mention file names.
+        column_sources: for `make`, by source table and result column, the source columns that were read unmasked.
     """
 
     id: str
@@ -77,6 +78,7 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
     detail: str = ""
     rows: int = 0
     version: str = ""
+    column_sources: dict[str, dict[str, list[str]]] | None = None
 
 
 class AgentRequestStore:
@@ -130,6 +132,15 @@ class AgentRequestStore:
     def list_with_reusable_permits(self, agent: str, limit: int) -> list[AgentRequest]:
         """List an agent's requests whose permits may be reused for later queries, newest first."""
         return self._select("agent = ? AND opens", agent, limit=limit)
+
+    def list_finished_under_intent(self, agent: str, intent: str) -> list[AgentRequest]:
+        """List an agent's requests that used an intent and may have returned data. An error can quote data too."""
+        requests = self._select("agent = ? AND instr(request, ?)", agent, intent.encode(), limit=-1)
+        return [
+            request
+            for request in requests
+            if intent in request.intents and request.outcome in ("execute", "restrict", "error")
+        ]
 
     def find_by_statement_digest(self, digest: bytes) -> AgentRequest | None:
         return next(iter(self._select("statement = ?", digest, limit=1)), None)

@@ -22,6 +22,7 @@ from comity.node.derived_state.approvers import (
 )
 from comity.node.derived_state.cause_display import annotate_causes_with_outcomes, select_causes_to_display
 from comity.node.derived_state.declined_approvals import (
+    collect_requested_approval_classes,
     get_required_approval_classes,
     list_declined_approvals,
     summarize_partner_intent,
@@ -37,6 +38,7 @@ from comity.node.derived_state.intent_status import (
     is_pending_with_stale_inputs,
     summarize_intent_inputs,
 )
+from comity.node.derived_state.query_approvals import list_standing_declines
 from comity.node.derived_state.step_responses import build_outputs_from_claims, build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason, convert_obligation_to_reason
 from comity.node.views.intent_evidence import describe_intent_evidence
@@ -141,7 +143,8 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
         **voting_details,
         **requester_details,  # type: ignore[typeddict-item]  # the route handler adds `statement`
     }
-    _explain_unwanted_approvals(core, details)
+    details["declined"] = list_standing_declines(core, record) or details["declined"]
+    _explain_unwanted_approvals(core, details, collect_requested_approval_classes(core, record))
     return details
 
 
@@ -180,10 +183,13 @@ def _summarize_voting(
     }
 
 
-def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> None:
+def _explain_unwanted_approvals(
+    core: CoalitionCore, details: IntentDetails, requested: frozenset[str]
+) -> None:
     """Add a message to each approval in `details` that is valid but comes from the wrong authority class.
 
-    `details` describes an intent for display. The message says which class the intent requires.
+    `details` describes an intent for display. The message says which class the intent requires. An approval from
+    a class in `requested`, which earlier votes asked for, is the reason why that class is no longer required.
     """
     required_classes = (
         get_required_approval_classes(details["needs"]) if details["open"] else frozenset[str]()
@@ -192,7 +198,7 @@ def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> 
         if (
             required_classes
             and row["state"] == "counts"
-            and not required_classes & expand_authority_classes(core, row["classes"])
+            and not (required_classes | requested) & expand_authority_classes(core, row["classes"])
         ):
             listed = " or ".join(sorted(required_classes))
             row["why"] = (

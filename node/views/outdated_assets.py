@@ -16,6 +16,7 @@ from comity.node.client.governance_schemas import OutdatedAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.draft_sources import find_newly_protected_draft_columns
 from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
@@ -66,6 +67,7 @@ def _check_version_against_policies(
     withheld = dict.fromkeys(
         find_newly_withheld_columns(core.record_set, governance, version)
         + find_newly_masked_columns(core.record_set, governance, version)
+        + find_newly_protected_draft_columns(core, governance, version)
     )
     # Only copies in an exchange count. A direct fetch leaves no copy that the writer could remove, and the node refuses
     # the next fetch.

@@ -31,6 +31,7 @@ from comity.node.derived_state.intent_status import (
 )
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.views import fact_formatting as words
+from comity.node.views.approval_scope import build_scope_facts
 from comity.node.views.evaluation_traces import find_missing_vote_dependencies, rebuild_evaluation_context
 from comity.node.views.pooled_query_facts import describe_pooled_query
 from comity.node.views.request_changes import describe_changes_since_approval, describe_code_authorship
@@ -54,9 +55,7 @@ CACHED_DRY_RUNS_MAX: Final = 16
 blocked during a dry run.
 """
 _PREVIEW_PREFIX: Final = "preview/"
-_EXTRACTS_NOTICE: Final = (
-    "No tables are modified. The agent's SQL runs on temporary extracts of these tables."
-)
+_EXTRACTS_NOTICE: Final = "These tables are not modified. The agent's SQL runs on temporary extracts of them."
 _REQUESTER_PREFIXES: Final = {
     "person": "The person ",
     "agent": "The agent ",
@@ -131,7 +130,10 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
             core, governance, intent, input_data
         ),
     }
-    return [{"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items()]
+    return [
+        *build_scope_facts(core, intent),
+        *({"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items()),
+    ]
 
 
 def _describe_purpose(intent: VerifiedRecord[Intent]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from functools import cache, partial
 from itertools import islice
 from typing import Any, Final, cast
 
@@ -43,9 +44,11 @@ from comity.node.derived_state.intent_status import (
     list_departed_owners,
 )
 from comity.node.derived_state.listing_quotas import select_round_robin
+from comity.node.derived_state.query_approvals import list_declined_queries
 from comity.node.derived_state.step_responses import build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY, format_remedy
+from comity.node.views.approval_scope import build_scope_facts
 from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import (
@@ -245,7 +248,7 @@ def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -
     """Annotate the rows of `comity waiting` to tell apart intents that write the same partitions, and return them.
 
     Within each such set of intents, a row lists the input versions that its intent reads but that at least one of the
-    others doesn't.
+    others doesn't. The row of an agent's query also says what an approval would cover.
     """
     reads: dict[str, frozenset[bytes]] = {}
     intents_by_outputs: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
@@ -259,6 +262,7 @@ def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -
         shared = frozenset[bytes].intersection(*(reads[intent] for intent in intents))
         differing_by_intent |= {intent: reads[intent] - shared for intent in intents}
     entries: list[WaitingIntent] = []
+    list_declined = cache(partial(list_declined_queries, core))
     for row in rows:
         differing = differing_by_intent.get(row["intent"], frozenset())
         listed_versions = [
@@ -271,6 +275,9 @@ def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -
                 "inputs_differ_more": len(differing) - len(listed_versions),
             }
         )
+        record = core.record_set.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
+        if record is not None and (facts := build_scope_facts(core, record, list_declined)):
+            entries[-1]["facts"] = facts
     return entries
 
 

@@ -438,6 +438,7 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{format_reason(need)}")
             if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
+        print_facts(out, intent.get("facts", []))
         if intent["goes_on_by_itself"]:
             out.print("  resumes automatically")
 

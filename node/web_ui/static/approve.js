@@ -283,6 +283,8 @@ function question(shown, said, key, chosen, state, again) {
 /** What is signed, in words that come from the signed bytes. */
 function meaning({ header, body }, approves) {
   const what = [made(body.classes.map(slot), header.member, header.realm), " for the purpose ", codeName(body.purpose)];
+  const isQuery = body.run?.orchestrator === "comity-mcp" && body.classes.every((each) => each.asset.split("/")[1] === "_extracts");
+  if (approves && isQuery) return [`By signing, you approve ${header.member} creating `, what, ". Unless this SQL has a signed reviewer or author, ", subject(body.requester), " can then run any query on this data, and save the results. The members still vote on the request."];
   if (approves) return [`By signing, you approve ${header.member} creating `, what, ", exactly as requested by ", subject(body.requester), ". The members still vote on the request."];
   return [`By signing, you decline the request from ${header.member} to create `, what, ". The requester will see your identity and your reason. You or another approver can still approve the request later."];
 }

@@ -50,7 +50,7 @@ def test_sql_review_covers_every_agent_but_only_exact_statement(here: StudyHarne
     shown, file = north.comity("intent", "show", intent), here.place / "statement.json"
     told = north.run_for_output("code", "show", intent)
     assert "A review covers only this SQL" in told
-    assert "No tables are modified" in told
+    assert "These tables are not modified" in told
     file.write_text(json.dumps({"statement": shown["statement"] | {"text": "FROM notes"}}))
     assert "Nothing was signed" in review(ann, intent, "--file", file, status=2)["error"]["message"]
     file.write_text(json.dumps(shown))
