@@ -31,6 +31,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from dagster_databases import close_databases, speed_up_dagster_databases
+from data_flow.approval_operations import ApprovalOperations, draw_approval_episode
 from data_flow.claim_operations import ClaimOperations
 from data_flow.deployment import STUDY
 from data_flow.list_operations import ListOperations
@@ -234,7 +235,7 @@ IN_ENGINES = [
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
 
-class AllOperations(ListOperations, ClaimOperations, ViewOperations, RelationOperations):
+class AllOperations(ApprovalOperations, ListOperations, ClaimOperations, ViewOperations, RelationOperations):
     """The operations of all modules, on one deployment."""
 
     def clean_up(self):
@@ -384,6 +385,41 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
                 missing = set(episode.exercises) - set(done - before)
                 operations.oracle.expect(not missing, "an episode is incomplete", episode.name, missing)
     assert not findings, format_findings(findings)
+
+
+APPROVALS = [
+    ("require_approvals",),
+    *(("ask", name) for name in ("notes", "codes", "count")),
+    ("respond", "notes", "decline"),
+    ("respond", "count", "approve"),
+    *(("wait_for", name) for name in ("count", "notes", "codes")),
+    ("ask", "notes"),
+    ("respond", "codes", "decline"),
+    ("ask", "codes"),
+    ("copy_to_draft",),
+    ("read_draft",),
+    ("check_requests",),
+    ("respond", "count", "withdraw"),
+    ("ask", "count"),
+    ("read_draft",),
+    ("check_requests",),
+    ("respond", "notes", "approve"),
+    ("wait_for", "notes"),
+    ("check_requests",),
+]
+"""A decline, a request served under another's permit, a late decline, a draft, and a withdrawn approval."""
+
+
+@pytest.mark.parametrize("coalitions", [1, 2])
+def test_agent_receives_only_what_approvers_allowed(coalitions):
+    findings, done, generator = {}, Counter(), random.Random(FIRST_SEED + coalitions)
+    with create_short_temp_dir() as place:
+        operations = AllOperations(place, coalitions, findings, done)
+        with closing(operations.at):
+            for operation in [("begin",), *APPROVALS, *draw_approval_episode(generator)]:
+                operations.do(*operation)
+    assert not findings, format_findings(findings)
+    assert all(done[name] for name in ("served request", "blocked request", "draft of a gated table"))
 
 
 @pytest.mark.skipif(not MINUTES, reason="Set COMITY_MINUTES to run random episodes.")

@@ -44,6 +44,7 @@ class Rules:
         pseudonym: how a rule selects the IDs to pseudonymize: by column `name`, by `class`, or not at all if empty.
         listed: whether a rule filters out the people who have withdrawn their consent.
         agents: whether the same rules apply to the internal tables that agents read.
+        gated: whether an agent needs a person's approval to read the source tables, such as `people`.
         wildcard: whether source columns are classified with `column_classes` instead of a list of all columns.
         approval: whether the partner receives copies only while a person's approval is in effect.
         each_version: whether the partner receives only the versions that a person has approved.
@@ -66,6 +67,7 @@ class Rules:
     sealed: bool = False
     lines: bool = False
     closed: str = ""
+    gated: bool = False
 
     def combine_with(self, other):
         closed = max(self.closed, other.closed)

@@ -21,6 +21,11 @@ TERMS = '[[tables]]\nname = "people"\nperson = "pid"\nkeys = { email = "text", n
 ALLOWLISTS = {"careful": ["pid", "note", "code", "batch"]}
 ALLOWLISTS["hasty"] = [*ALLOWLISTS["careful"], "email", "email_x", "email_y", "contact", "doc"]
 AGENT = 'principal.kind == "agent"'
+GATE = """
+@id("gate") @mode("defer") @reason("not_approved") @needs("approval(class=data-steward)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health")
+when { principal.kind == "agent" } unless { context.approvals.contains("data-steward") };
+"""
 
 
 def write_policy(folder, rules, *, own, number):
@@ -78,6 +83,8 @@ def _iter_toml_settings(rules):
 
 def _iter_cedar_rules(rules):
     covered = 'resource in DataClass::"outgoing"'
+    if rules.gated:
+        yield GATE
     if rules.email == "rule":
         reads = f" || {AGENT}" * rules.agents
         yield _format_forbid_rule(
