@@ -86,7 +86,7 @@ def list_unmet_requirements(
         for need in response.needs
     ]
     if response.outcome == "held":
-        reasons.append(AgentReason("no_quorum", "votes from members that are currently offline"))
+        reasons.append(AgentReason("no_quorum", "votes from more members; the node will ask again"))
     return reasons
 
 
