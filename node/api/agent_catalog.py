@@ -175,6 +175,7 @@ class CatalogCall(PermittedCall):
         """Describe a table, or return `None` if the agent would be refused access to it or can't read it."""
         try:
             table = catalogue.require_queryable_table(self.agent, asset)
+            self._require_readable_sources([table])
             explanation, (entry,) = self._predict_access([table], None)
         except RequestRefusedError as exc:
             if exc.code.startswith("purpose_"):

@@ -45,7 +45,7 @@ from comity.node.client.runner_pipe import (
     PermittedStep,
     QueryJob,
 )
-from comity.node.client.step_schemas import InputSpec, StepRequest, StepResponse
+from comity.node.client.step_schemas import InputSpec, StepMeasurement, StepRequest, StepResponse
 from comity.node.derived_state.agents import get_agent_requests
 from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding.joint_decision import deduplicate_by_json
@@ -439,14 +439,7 @@ class _ToolCall(CatalogCall):
             if lists != await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset):
                 raise StaleDecisionError
 
-        extract, extract_tables = await self._obtain_extract_decision(tables, parsed.context, deadline)
-        if extract.answer.outcome in PERMITTED_OUTCOMES and len(extract.answer.outputs) < len(extract_tables):
-            # The permit omits a refused table, which may belong only to an earlier statement.
-            if len(extract_tables) > len(tables):
-                self.outdated.append(extract.answer.intent)
-                raise StaleDecisionError
-            extract = PermittedStep(extract.form, replace(extract.answer, outcome="refuse", outputs=[]))
-            request.opens = False
+        extract, extract_tables = await self._decide_all_tables(tables, parsed.context, deadline)
         if tables and extract.answer.outcome not in PERMITTED_OUTCOMES:
             return await self._call_on_worker_thread(
                 self._add_decision_to_response, QueryToolResponse(), extract.answer
@@ -501,6 +494,20 @@ class _ToolCall(CatalogCall):
         return await self._call_on_worker_thread(
             self._build_result_response, job_result, tables, asset, decision
         )
+
+    async def _decide_all_tables(
+        self, tables: list[QueryTable], context: StepMeasurement | None, deadline: float | None
+    ) -> tuple[PermittedStep, list[QueryTable]]:
+        """Get a decision on an extract, and treat a permit that omits one of the statement's tables as a refusal."""
+        extract, extract_tables = await self._obtain_extract_decision(tables, context, deadline)
+        if extract.answer.outcome in PERMITTED_OUTCOMES and len(extract.answer.outputs) < len(extract_tables):
+            # The omitted table may belong only to an earlier statement.
+            if len(extract_tables) > len(tables):
+                self.outdated.append(extract.answer.intent)
+                raise StaleDecisionError
+            extract = PermittedStep(extract.form, replace(extract.answer, outcome="refuse", outputs=[]))
+            self.request.opens = False
+        return extract, extract_tables
 
     async def _build_query_job(
         self,

@@ -612,9 +612,10 @@ class Config:
         _PathText,
         (
             "The Python interpreter that reads data for agents. Set this if your project's packages aren't"
-            " installed in the node's environment."
+            " installed in the node's environment. It runs with access to the node directory, so the project's"
+            " authors must not be able to change that environment or any directory on its import path."
         ),
-        _ExampleValue("/srv/project/.venv/bin/python"),
+        _ExampleValue("/opt/comity-agents/bin/python"),
     ] = ""
     agents_seconds: Annotated[
         int,

@@ -180,6 +180,7 @@ def test_draft_needs_the_approval_of_its_source(clinic: Clinic) -> None:
     for tool, more in (("query", {}), ("explain", {}), ("make", {"asset": "drafts/again"})):
         response = agent.call_tool(tool, sql="FROM drafts.pay", **more)
         assert response["code"] == "source_restricted"
+    assert "drafts/pay" not in agent.call_tool("assets", names_only=True)["names"]
     outsider = create_agent(clinic.member, "--read", "drafts/**").call_tool("query", sql="FROM drafts.pay")
     assert (outsider["code"], "hr/" in str(outsider), "staff" in str(outsider)) == (
         "source_restricted",
@@ -188,6 +189,7 @@ def test_draft_needs_the_approval_of_its_source(clinic: Clinic) -> None:
     )
     clinic.change_policy(dict(re.findall(r'pattern = "(.*)"\ndata_class = "(.*)"', response["hint"])))
     open_table(agent, clinic.first, "drafts.pay")
+    assert "drafts/pay" in agent.call_tool("assets", names_only=True)["names"]
 
 
 def test_sources_are_checked_transitively_despite_a_cached_extract(clinic: Clinic) -> None:

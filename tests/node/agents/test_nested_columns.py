@@ -164,6 +164,17 @@ def test_a_later_partition_and_a_policy_change_apply_to_an_unrestricted_permit()
         assert list_names(after) == ["n"]
 
 
+def test_a_rule_that_starts_to_apply_is_checked_against_a_cached_extract():
+    with run_study_harness() as here:
+        member = create_query_member(here)
+        here.create_coalition("own", [member], POLICY, PERSONAL_RULE)
+        agent = create_agent(member)
+        write_asset_version(member, "events", {"n": [1], "user": [{"phone": SECRET}]})
+        assert list_names(agent.call_tool("query", sql="FROM events")) == ["n", "user"]
+        here.change_policy("own", [member], POLICY, PERSONAL_RULE.replace('== "personal"', '== "contact"'))
+        assert list_names(agent.call_tool("query", sql="FROM events")) == ["n"]
+
+
 def test_a_sealed_table_is_checked():
     with run_study_harness() as here:
         member = create_query_member(here)
