@@ -266,7 +266,7 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
     asset, name = table.asset, format_local_asset_name(core, table.asset)
     contents = [version.body.content for _, version in table.list_records()]
     problems = {
-        "it is not covered by a policy or is in audit mode": not any(
+        "it is in audit mode, or no entry in the policy matches its name": not any(
             is_asset_governed(core, asset) and not core.read_audit_mode().covers(asset)
             for core in table.get_coalition_cores()
         ),
