@@ -19,8 +19,21 @@ TENTATIVE_TABLE: Final = f"{PLACEHOLDER_PREFIX}perhaps"
 """The placeholder table for a column that an unknown table might have. The column counts as a source only when lineage
 is predicted without the database's schema.
 """
+FIELD_TABLE: Final = f"{PLACEHOLDER_PREFIX}extracted"
+"""The placeholder table for a field or key that is extracted from a nested value. Its name counts as a source."""
 WHOLE_ROW: Final = f"{PLACEHOLDER_PREFIX}row"
 """The name of the unknown column that marks a value that contains a whole row, as `to_json(p)` does."""
+_FIELD_EXTRACTIONS: Final = (
+    exp.Anonymous,
+    exp.Bracket,
+    exp.Dot,
+    exp.JSONBExtract,
+    exp.JSONBExtractScalar,
+    exp.JSONExtract,
+    exp.JSONExtractScalar,
+    exp.StructExtract,
+)
+_PARENTS_OF_NAMES: Final = (exp.Column, exp.ColumnDef, exp.Dot, exp.Table, exp.TableAlias)
 _NON_VALUE_CLAUSES: Final = (
     "where",
     "group",
@@ -118,14 +131,22 @@ def _is_macro(part: Any) -> bool:
 def _convert_receiver_to_column(dot: Any) -> None:
     """Turn the `name` in a call such as `name.upper()` into a column, because sqlglot parses it as a schema."""
     if not isinstance(dot.this, exp.Identifier):
+        # sqlglot does the same to every column in a longer receiver, as in `(first || last).upper()`.
+        for name in list_nodes(dot.this, exp.Identifier):
+            is_value = name.arg_key != "alias" and not isinstance(name.parent, _PARENTS_OF_NAMES)
+            if is_value and not _is_lambda_parameter(name):
+                name.replace(exp.column(name.name))
+    elif _is_lambda_parameter(dot.this):
         return
-    for ancestor in _iter_ancestors(dot):
-        if isinstance(ancestor, exp.Lambda) and dot.this.name in (name.name for name in ancestor.expressions):
-            return
-    if isinstance(dot.expression, exp.Identifier):
+    elif isinstance(dot.expression, exp.Identifier):
         dot.replace(exp.column(dot.expression.name, table=dot.this.name))
     else:
         dot.set("this", exp.column(dot.this.name))
+
+
+def _is_lambda_parameter(name: Any) -> bool:
+    lambdas = (ancestor for ancestor in _iter_ancestors(name) if isinstance(ancestor, exp.Lambda))
+    return any(name.name in (parameter.name for parameter in each.expressions) for each in lambdas)
 
 
 def _iter_ancestors(part: Any) -> Iterable[Any]:
@@ -303,6 +324,9 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
             part.replace(exp.column(part.name, TENTATIVE_TABLE) if _is_macro(part.parent) else unknown)
         elif part.text("db"):
             part.replace(exp.column(part.name, part.table))
+    for part in reversed(list_nodes(tree, *_FIELD_EXTRACTIONS)):
+        if fields := [exp.column(name, FIELD_TABLE, quoted=True) for name in _list_extracted_fields(part)]:
+            part.replace(exp.Tuple(expressions=[part.copy(), *fields]))
     for union in reversed(list_nodes(tree, exp.SetOperation)):
         _align_union_columns(union)
     for cte in reversed(list_nodes(tree, exp.CTE)):
@@ -310,6 +334,18 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
             find_referenced_cte(table) is cte for table in list_nodes(cte, exp.Table)
         ):
             _merge_recursive_columns(cte)
+
+
+def _list_extracted_fields(extraction: Any) -> list[str]:
+    """List the constant names in the path of an expression such as `payload ->> 'email'` or `buyer.email`."""
+    if isinstance(extraction, exp.Anonymous) and "_extract_path" not in extraction.name.lower():
+        return []
+    names: list[str] = []
+    for step in filter(None, (extraction.expression, *extraction.expressions)):
+        for part in step.walk(prune=lambda each: isinstance(each, (exp.Column, exp.Func, exp.Query))):
+            if isinstance(part, (exp.JSONPathKey, exp.Identifier, exp.Literal)) and not part.is_number:
+                names += re.findall(r"[^\W\d][\w -]*", str(part.meta.get(PLACEHOLDER_PREFIX, part.this)))
+    return names
 
 
 def _merge_recursive_columns(cte: Any) -> None:

@@ -19,6 +19,7 @@ from comity.node.sql_tracing.columns import (
     SqlSources,
 )
 from comity.node.sql_tracing.rewrites import (
+    FIELD_TABLE,
     TENTATIVE_TABLE,
     WHOLE_ROW,
     AmbiguousLineageError,
@@ -208,6 +209,8 @@ def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozense
         table, _, name = node.name.replace('"', "").partition(".")
         if table == TENTATIVE_TABLE:
             sources |= {name} if tables.unknown else set()
+        elif table == FIELD_TABLE:
+            sources.add(name)
         elif name == WHOLE_ROW:
             sources |= all_sources
         elif isinstance(node.source, exp.Table):

@@ -56,7 +56,10 @@ EXACT = {
     "select h, id from p, lateral (select name as h)": "name id, id",
     "select e, doc from n, unnest(l) as u(e)": "l, doc",
     "select unnest(l) as e, doc from n": "l, doc",
-    "select s.city as c, n.s.z, (s).z, s['z'] from n": "s, s, s, s",
+    "select s.city as c, n.s.z, (s).z, s['z'] from n": "s city, s z, s z, s z",
+    "select (name || city).upper() as a, lower(p.name).trim().upper() as b, name[1].upper() as c from p": (
+        "name city, name, name"
+    ),
     "select list_transform(l, lambda x: x || doc) as a, l from n": "l doc, l",
     "select concat(doc -> 'a') as a, l from n": "doc, l",
     "select name.upper(), p.city.lower() from p": "name, city",
