@@ -33,9 +33,10 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state.agents import get_agent_requests
 from comity.node.derived_state.approvers import list_intent_approvals
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.intent_status import SERVED_REASON
 from comity.node.derived_state.query_approvals import is_agent_read, is_statement_declined
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES, get_tracked_intent
 from comity.node.intents.deciding import decisions, intent_submission
 from comity.node.intents.drafting import coalition_drafts
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
@@ -213,10 +214,11 @@ class PermittedCall:
         if any(core.store.list_intents(run=request.id, status=("refused", "expired")) for core in cores):
             message = "This request was refused or expired while it was waiting."
             raise RequestRefusedError("request_over", message, 409, "Submit the request again.")
-        in_use = {
-            intent for _, intent in list_linked_intents(self.service.core, bytes.fromhex(extract.intent))
-        }
-        same_query = (request.agent, request.purpose, request.statement.compute_digest())
+        linked = list_linked_intents(self.service.core, bytes.fromhex(extract.intent))
+        in_use = {intent for _, intent in linked}
+        # The request's own purpose is empty if the agent relies on the default.
+        purpose = get_tracked_intent(*linked[0]).intent.body.purpose
+        same_query = (request.agent, purpose, request.statement.compute_digest())
         for core in cores:
             for intent in [tracked.intent for tracked in core.requester.list_active_intents()]:
                 body = intent.body
@@ -224,7 +226,8 @@ class PermittedCall:
                     is_agent_read(body) and (body.requester, body.purpose, body.code.digest) == same_query
                 )
                 if intent.id not in in_use and (is_same or body.run.run == request.id):
-                    decisions.withdraw_undecided([(core, intent.id)])
+                    reason = SERVED_REASON if is_same else "withdrawn"
+                    decisions.withdraw_undecided([(core, intent.id)], reason)
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
         """Return the agent's earlier requests whose permits the current request might reuse, smallest extract first.

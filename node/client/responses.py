@@ -341,6 +341,8 @@ class IntentDetails(IntentSummary, IntentVotesAndDeclines, OwnIntentFields):
     """
     replaced_by: str
     """The ID of the intent that the same run submitted to replace this one. Empty if this node knows of none."""
+    served_elsewhere: NotRequired[bool]
+    """Whether an agent's intent was withdrawn because its query was served under another permit."""
     outdated: bool
     """Whether an input has a newer version and no work is known to have started. A new run submits a new intent."""
     body: Any

@@ -30,6 +30,7 @@ from comity.protocol.bodies.execution import (
     Start,
     Vote,
 )
+from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause, Need, merge_reasons
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
@@ -38,6 +39,8 @@ from comity.protocol.serialization.verified import Decision, VerifiedRecord, has
 SEEN: Final = "seen"
 """The status of a partner's intent for which this node has no decision."""
 WITHDRAWN: Final = "withdrawn"
+SERVED_REASON: Final = "query_served_under_another_permit"
+"""The reason in the withdrawal of an agent's intent whose SQL ran anyway. Audit reports show it as words."""
 
 
 def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
@@ -68,6 +71,12 @@ def is_intent_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
         get_intent_status(core, record) in (*UNDECIDED_STATUSES, SEEN)
         and core.clock.now() < record.body.expires
     )
+
+
+def is_served_elsewhere(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+    """Check whether an agent's intent was withdrawn because its query was served under another permit."""
+    revocations = _load_member_records(core, intent.id, Revocation, intent.member)
+    return any(record.body.reason == SERVED_REASON for record in revocations)
 
 
 def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:

@@ -36,6 +36,7 @@ from comity.node.derived_state.intent_status import (
     get_strictest_vote_outcome,
     is_intent_open,
     is_pending_with_stale_inputs,
+    is_served_elsewhere,
     summarize_intent_inputs,
 )
 from comity.node.derived_state.query_approvals import list_standing_declines
@@ -130,6 +131,7 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
         "stopped": "adverse_held" in barriers,
         "lapsed": bool(barriers - {"adverse_held"}),
         "replaced_by": find_replacement_intent(core, record),
+        "served_elsewhere": is_served_elsewhere(core, record),
         "outdated": is_pending_with_stale_inputs(core, record),
         "body": to_json_value(record.body),
         "inputs": summarize_intent_inputs(core, record.body),

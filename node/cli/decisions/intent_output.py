@@ -213,11 +213,17 @@ def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
     return []
 
 
-def print_intent(out: Console, intent: IntentDetails) -> None:
-    """Print an intent: who requested what, its status, and which requirements are unmet."""
+def describe_intent_status(intent: IntentDetails) -> str:
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
-    meaning = STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
+    if intent.get("served_elsewhere"):
+        return "the query was served under another permit; `comity agent show` lists what the agent received"
+    return STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
+
+
+def print_intent(out: Console, intent: IntentDetails) -> None:
+    """Print an intent: who requested what, its status, and which requirements are unmet."""
+    meaning = describe_intent_status(intent)
     out.print(
         f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")

@@ -16,6 +16,7 @@ from comity.node.cli.decisions.decision_output import print_decision_details, pr
 from comity.node.cli.decisions.evaluation_traces import print_evidence_checks
 from comity.node.cli.decisions.intent_output import (
     VOTE_VALUES,
+    describe_intent_status,
     format_asset_partitions,
     get_declared_columns,
     get_intent_cause_label,
@@ -570,12 +571,10 @@ def _print_intent_explanation(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
     """Print one intent for `comity why`: what it requested, its status, the reasons, and the work done under it."""
-    from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
-
     intent, decision = request["intent"], request["decision"]
     status: str = intent["standing"]
     has_usable_permit = status == "permitted" and decision is not None and not is_start_blocked(intent)
-    status_text = STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else status, "")
+    status_text = describe_intent_status(intent)
     meaning = describe_permit_usage(request, explanation["now"]) if has_usable_permit else status_text
     if status == "refused" and decision is not None and decision["outcome"] == "defer":
         status, meaning = (
@@ -624,7 +623,7 @@ def _print_intent_explanation(
         print_decision_details(
             out, decision, intent, decision["quorum"], has_failed=has_failed, full=full, written=written
         )
-    if decision is None or status in OPEN_STATUSES:
+    if (decision is None or status in OPEN_STATUSES) and not intent.get("served_elsewhere"):
         _print_undecided_intent(out, intent)
     _print_evidence(out, intent, full=full)
     _print_work_records(out, request, explanation, full=full)

@@ -59,6 +59,7 @@ class AssetState(IntEnum):
     SEEN = auto()
     BARRED = auto()
     EXPIRED = auto()
+    SERVED_ELSEWHERE = auto()
     WITHDRAWN = auto()
     LAPSED = auto()
     PERMITTED = auto()
@@ -443,6 +444,8 @@ def _summarize_requested_asset(
         copies=sentences,
         is_adoption=request.get("adoption", False),
     )
+    if intent.get("served_elsewhere"):
+        return replace(summary, state=AssetState.SERVED_ELSEWHERE)
     if version is None and intent["standing"] in _UNDECIDED_STATES:
         causes = [_format_reason(cause) for cause in intent["causes"] if cause["mode"] != "restrict"]
         reasons = [*(f"it needs {_format_reason(need)}" for need in intent["needs"]), *causes]

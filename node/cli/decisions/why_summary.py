@@ -48,6 +48,7 @@ _STATE_TEMPLATES: Final = {
     AssetState.SEEN: "{} was requested by a partner, and this node has not received a decision",
     AssetState.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
     AssetState.EXPIRED: "The request for {} expired without a decision",
+    AssetState.SERVED_ELSEWHERE: "The query on {} was served under another permit, so its request was withdrawn",
     AssetState.WITHDRAWN: "The request for {} was withdrawn before it was decided",
     AssetState.RECORDED: "{} was recorded, but its request or permit is not stored on this node",
     AssetState.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",

@@ -182,12 +182,12 @@ def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
     return [(part.core, intent) for part, intent in zip(drafts, ids, strict=True)]
 
 
-def withdraw_undecided(linked: LinkedIntents) -> None:
+def withdraw_undecided(linked: LinkedIntents, reason: str = "withdrawn") -> None:
     """Withdraw a step's undecided intents, so that nobody is asked to approve them."""
     for coalition, intent in linked:
         tracked = coalition.requester.get_tracked_intent(intent)
         if tracked is not None and tracked.status in UNDECIDED_STATUSES:
-            intent_submission.withdraw_intent(coalition, intent)
+            intent_submission.withdraw_intent(coalition, intent, reason)
 
 
 def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepResponse:

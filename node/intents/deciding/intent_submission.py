@@ -364,7 +364,7 @@ def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
     )
 
 
-def withdraw_intent(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
+def withdraw_intent(core: CoalitionCore, intent: bytes, reason: str = "withdrawn") -> WithdrawalResponse:
     """Withdraw one of this node's undecided intents, and notify every member.
 
     Members stop asking their people to approve the intent, and approvals that were already given have no effect.
@@ -383,7 +383,7 @@ def withdraw_intent(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
             f"Intent {intent.hex()[:16]} is already {tracked.status}. Only undecided intents can be"
             " withdrawn.",
         )
-    revocation = Revocation(salt=NO_SALT, reason="withdrawn")
+    revocation = Revocation(salt=NO_SALT, reason=reason)
     record = core.identity.signing_identity.create_record(
         "revocation", revocation, core.clock.now(), subject=(intent,)
     )

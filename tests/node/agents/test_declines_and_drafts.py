@@ -140,6 +140,13 @@ def test_request_served_under_another_permit_is_neither_waiting_nor_blocked(
     clinic.first.approve(intent, "--decline", "too late")
     defer(agent, f"FROM {table}")
     assert request not in clinic.list_blocked_runs(tmp_path / "report")
+    rows = map(json.loads, (tmp_path / "report/decisions.jsonl").read_text().splitlines())
+    (row,) = (row for row in rows if (row["record"], row["outcome"]) == (intent, "withdrawn"))
+    assert "served under another permit" in row["text"]
+    for target in (request, intent):
+        printed = clinic.member.run_for_output("why", target)
+        assert "served under another permit" in printed.splitlines()[0]
+        assert "rerun" not in printed
 
 
 @pytest.mark.parametrize("change", ["withdrawal", "refusal"])
