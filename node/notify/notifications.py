@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 from urllib.parse import quote
@@ -58,6 +58,8 @@ more.
 """
 POLL_INTERVAL_S_MAX: Final = 30.0
 """Maximum time between polls. The watcher doesn't detect every change, such as those caused by the passage of time."""
+BRIEF_HOLD_S: Final = 30.0
+"""How long an intent can lack a quorum while all members are reachable, before it is reported as held."""
 _STEP_KEY_SEPARATOR: Final = "\n"
 """Separates the run and the step in the key of a step that has no intent. No intent ID contains this character."""
 _SETTLED: Final = frozenset({"permitted", "refused", "expired", "withdrawn"})
@@ -301,6 +303,7 @@ class Notifier:
     get_peer_connections: Callable[[], Mapping[str, PeerConnection]] = dict
     _changes: IntentChangeDetector = field(default_factory=IntentChangeDetector)
     _health: HealthChangeDetector = field(default_factory=HealthChangeDetector)
+    _held_since: dict[str, float] = field(default_factory=dict[str, float])
 
     async def capture_baseline(self) -> None:
         """Capture the current state as the baseline for notifications, before the node does any work."""
@@ -328,7 +331,7 @@ class Notifier:
         snapshot = await self.service.call(
             capture_snapshot, core, changes.reported_intents, changes.known_invalid
         )
-        for notification in changes.detect_changes(snapshot):
+        for notification in changes.detect_changes(self._count_brief_holds_as_voting(snapshot)):
             # Look up causes only for the intents being reported, because that costs more than the rest of a poll.
             causes = await self.service.call(_get_row_causes, core, notification.row)
             message = self._build_message(notification, causes, core.clock.now())
@@ -341,6 +344,21 @@ class Notifier:
         if (persistent := self._health.detect_change(problems, trio.current_time())) is not None:
             message = self._build_health_message(persistent)
             webhook.enqueue(message | {"text": format_chat_text(message)}, self.config.member)
+
+    def _count_brief_holds_as_voting(self, snapshot: NotificationSnapshot) -> NotificationSnapshot:
+        """Give reachable members time to vote. They can't vote for a moment while a new policy takes effect."""
+        reachable, now = self.service.get_reachable_members(), trio.current_time()
+        held = {
+            key
+            for key, row in snapshot.waiting.items()
+            if row["standing"] == "held" and row["votes"].keys() <= reachable
+        }
+        # A retry doesn't restart the period, because a reachable member may never vote.
+        undecided = held | snapshot.voting.intersection(self._held_since)
+        self._held_since = {key: self._held_since.get(key, now) for key in undecided}
+        brief = {key for key in held if now < self._held_since[key] + BRIEF_HOLD_S}
+        waiting = {key: row for key, row in snapshot.waiting.items() if key not in brief}
+        return replace(snapshot, waiting=waiting, voting=snapshot.voting | brief)
 
     def _build_health_message(self, problems: list[HealthProblem]) -> Json:
         """Build the webhook payload that reports the node's health problems (a `health` event).
