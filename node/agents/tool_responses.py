@@ -8,13 +8,14 @@ Call these functions on the worker thread.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
 from msgspec import UNSET
 
 from comity.attestation.evaluation.claims import collect_outcome_causes, find_permitted_partition
+from comity.node.access_checks.request import list_step_permits
 from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import QueryTable, find_agent_table, format_sql_table_name
 from comity.node.client.agent_schemas import (
@@ -46,7 +47,7 @@ from comity.node.intents.drafting.deciding_coalitions import InputVersion
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.views import lineage as ancestry
 from comity.node.views.agents import ACTIVE_STATES
-from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.execution import MaterializationRecord, Vote
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -75,6 +76,22 @@ def list_decision_reasons(response: StepResponse | ExplainResponse) -> list[Agen
     return [
         AgentReason(*pair) for pair in dict.fromkeys((reason.code, reason.describe()) for reason in reasons)
     ]
+
+
+def narrow_to_tables(core: CoalitionCore, response: StepResponse, assets: Collection[str]) -> StepResponse:
+    """Return the part of a decision to show for a statement that reads only `assets` from a reused extract."""
+    outputs = [output for output in response.outputs if get_extract_source(output.asset) in assets]
+    if not outputs or len(outputs) == len(response.outputs):
+        return response
+    causes: list[CodedReason] = []
+    for coalition, intent, permit in list_step_permits(core, bytes.fromhex(response.intent)):
+        votes = coalition.record_set.get_all(permit.body.votes, Vote)
+        for index, group in enumerate(intent.body.classes):
+            if get_extract_source(group.asset) in assets:
+                outcomes = (vote.body.judgements[index].outcome for vote in votes)
+                causes += select_causes_to_display(coalition, collect_outcome_causes(outcomes))
+    outcome = "execute" if all(output.mode == "execute" for output in outputs) else "restrict"
+    return replace(response, outcome=outcome, outputs=outputs, causes=causes)
 
 
 def list_unmet_requirements(

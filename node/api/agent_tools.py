@@ -256,6 +256,7 @@ class _ToolCall(CatalogCall):
         decision = await step_requests.wait_for_decision(
             self.at.service, bytes.fromhex(earlier.intents[-1]), 0
         )
+        decision = await self._narrow_to_request(decision, earlier)
         return await self._call_on_worker_thread(
             self._add_decision_to_response, forms.WhyToolResponse(votes=decision.votes), decision
         )
@@ -278,6 +279,10 @@ class _ToolCall(CatalogCall):
         if earlier is None or earlier.agent != self.agent.subject:
             raise RequestRefusedError("request_unknown", f"You have no request with the ID {request!r}.", 404)
         return earlier
+
+    async def _narrow_to_request(self, decision: StepResponse, request: AgentRequest) -> StepResponse:
+        narrow = tool_responses.narrow_to_tables
+        return await self._call_on_worker_thread(narrow, self.at.core, decision, request.versions)
 
     def _add_decision_to_response(self, response: ToolResponse, step_response: StepResponse) -> ToolResponse:
         core, intent = self.at.core, bytes.fromhex(step_response.intent)
@@ -447,9 +452,10 @@ class _ToolCall(CatalogCall):
         if deadline is not None:
             await require_unchanged_decisions(extract, may_have_waited=True)
         job = await self._build_query_job(tool_arguments, extract, extract_tables, names)
+        shown = await self._narrow_to_request(extract.answer, request)
         hint = (
             "The policy withholds some columns. Call `explain` to find out why."
-            if extract.answer.outcome == "restrict"
+            if shown.outcome == "restrict"
             else ""
         )
         try:
@@ -470,7 +476,7 @@ class _ToolCall(CatalogCall):
             await require_unchanged_decisions(extract, may_have_waited=False)
             return await self._call_on_worker_thread(
                 lambda: self._build_authorized_rows_response(
-                    self._authorize_rows(tables, extract.answer), job_result, tables, extract.answer
+                    self._authorize_rows(tables, extract.answer), job_result, tables, shown
                 )
             )
         step = catalogue.build_result_step(
@@ -487,9 +493,9 @@ class _ToolCall(CatalogCall):
         await self._call_on_worker_thread(self._prepare_to_store, tables, extract.answer, job_result)
         job_result = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
         request.version = job_result.version
-        if extract.answer.outcome == "restrict":
-            causes = [*extract.answer.causes, *decision.causes]
-            outputs = [*extract.answer.outputs, *decision.outputs]
+        if shown.outcome == "restrict":
+            causes = [*shown.causes, *decision.causes]
+            outputs = [*shown.outputs, *decision.outputs]
             decision = replace(decision, outcome="restrict", causes=causes, outputs=outputs)
         return await self._call_on_worker_thread(
             self._build_result_response, job_result, tables, asset, decision

@@ -170,6 +170,21 @@ def test_served_request_is_not_put_to_a_vote_that_would_block_it(
     assert (response["request"] in blocked, request in blocked) == (True, False)
 
 
+def test_reused_extract_reports_only_the_statements_own_tables(clinic: Clinic) -> None:
+    agent, orders, customers = create_agent(clinic.member), clinic.write_table("plain"), "plain/customers"
+    write_asset_version(clinic.member, customers, {"email": ["a@example.org"], "ward": ["north"]})
+    clinic.change_policy({f"*/{customers}": 'internal\ncolumn_classes = { personal = ["email"] }'})
+    joined = agent.call_tool("query", sql=f'FROM {orders}, "{customers}"')
+    restricted = agent.call_tool("query", sql=f'FROM "{customers}"')
+    assert (restricted["outcome"], restricted["because"]) == ("restrict", joined["because"])
+    counted = agent.call_tool("query", sql=f"SELECT count(*) FROM {orders}")
+    assert len({call["intents"][0] for call in agent.list_tool_calls()}) == 1
+    explained = agent.call_tool("why", request=counted["request"])
+    made = agent.call_tool("make", sql=f"FROM {orders}", asset="drafts/orders")
+    for response in (counted, explained, made):
+        assert (response["outcome"], response["because"]) == ("execute", [])
+
+
 def test_first_of_two_approvals_counts(clinic: Clinic) -> None:
     agent = create_agent(clinic.member)
     request, intent = defer(agent, f"FROM {clinic.write_table('board')}")
