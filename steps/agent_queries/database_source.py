@@ -169,6 +169,9 @@ class DatabaseSource:
                     return reader
             except (FileError, UnhashableError) as exc:
                 problems.append(str(exc))
+        if names and version.table_name.endswith("." + ".".join(names[0])):
+            # Errors about other tables of the same name could lead someone to grant access to them.
+            raise FileError(problems[0])
         missing = f"The table {version.table_name or request.path[-1]} does not exist in this database"
         raise FileError("; ".join(problems) or missing)
 

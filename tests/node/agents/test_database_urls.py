@@ -264,6 +264,15 @@ def test_operator_is_told_why_table_is_unreadable(warehouse):
 
 
 @pytest.mark.slow
+def test_only_the_recorded_tables_problem_is_reported(warehouse):
+    warehouse.write("salaries", "select 1 as id")
+    warehouse.run("create schema landing; create table landing.salaries as select 2 as id")
+    warehouse.run("revoke select on salaries, landing.salaries from reader")
+    detail = warehouse.explain_failure("salaries")
+    assert ("permission denied" in detail, "landing" in detail) == (True, False)
+
+
+@pytest.mark.slow
 def test_connection_errors_say_what_failed_without_the_password(warehouse, monkeypatch):
     warehouse.write("logins", "select 1 as id")
     without_password = warehouse.url.replace(f":{PASSWORD}", "")
