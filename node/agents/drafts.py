@@ -66,7 +66,7 @@ def require_readable_sources(
             problem = (
                 "which you can't query"
                 if read is None
-                else "which needs an approval or review that it doesn't"
+                else "which requires an approval or review that this table doesn't require"
             )
             raise _build_refusal(agent, table, f"{name}, {problem}", _suggest_entry(table, source_table))
         exposed = {

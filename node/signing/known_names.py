@@ -68,7 +68,7 @@ class KnownNames:
         """
         warnings: list[str] = []
         covered = [AssetName.from_id(pattern) for pattern in self.patterns]
-        for pattern in map(AssetName.from_id, patterns):
+        for pattern in map(AssetName.from_id, dict.fromkeys(patterns)):
             if pattern.member != "*" and pattern.member not in self.domains:
                 warnings += _list_unknown_name_warnings(
                     "member", "this coalition", (pattern.member,), self.domains
@@ -82,9 +82,14 @@ class KnownNames:
                 continue
             if any(_may_overlap(pattern, other) for other in covered):
                 continue
-            paths = [other.path for other in covered]
-            if not near_only or difflib.get_close_matches(pattern.path, paths, n=1):
-                warnings += _list_unknown_name_warnings("asset", where, (pattern.path,), sorted(set(paths)))
+            # A shared wildcard doesn't make two patterns similar.
+            paths = {other.path.strip("*/"): other.path for other in covered}
+            near = difflib.get_close_matches(pattern.path.strip("*/"), paths, n=1)
+            hint = (
+                f"did you mean {paths[near[0]]}?" if near else "the policy needs an [[assets]] entry for it"
+            )
+            if (near or not near_only) and pattern.path not in paths.values():
+                warnings.append(f"asset {pattern.path} was not found in {where}; {hint}")
         return warnings
 
 
