@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from comity.node.client.derived_client import DerivedClient
 from comity.node.client.descriptions import COLUMN_CHARS_MAX, AssetDescription
 from comity.node.client.step_schemas import ColumnAnnotationSpec
-from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX
 
 LINEAGE_BYTES_MAX: Final = 1_048_576
@@ -76,7 +76,7 @@ def _fit_description(description: AssetDescription) -> AssetDescription:
     return AssetDescription(description.asset, description.text)
 
 
-class ModelLineageClient(StoredDataClient):
+class ModelLineageClient(DerivedClient):
     """A client whose methods accept any number of models."""
 
     def fetch_lineage(self, assets: Sequence[str]) -> list[ModelLineage]:

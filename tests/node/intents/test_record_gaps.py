@@ -305,6 +305,6 @@ def test_hashed_inputs_need_no_additional_request(node, monkeypatch):
     script = dict(counts)
     counts.clear()
     assert materialize_governed(node, [first, second, third]).success
-    # These are the counts of version 0.6.0, which presented no evidence.
+    # These are the counts of version 0.6.0, which presented no evidence, plus each asset's description.
     assert script == {"steps": 1, "starts": 1, "reads": 1, "actuations": 1}
-    assert counts == {"steps": 3, "starts": 3, "reads": 1, "actuations": 3, "values": 1}
+    assert counts == {"steps": 3, "starts": 3, "reads": 1, "actuations": 3, "values": 1, "model-lineage": 3}
