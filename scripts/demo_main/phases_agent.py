@@ -106,8 +106,9 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
     with ThreadPoolExecutor(1) as pool:
         pending_call = pool.submit(session.call_tool, "make", sql=SLOW_SQL, asset="drafts/simulation")
         poll_until(is_permitted, CONNECT_TIMEOUT_S, "the permit for drafts/simulation")
-        (suspension,) = _run_as_operator(stage, "suspend")["suspensions"]
+        # The suspension ends the call, possibly before the command has collected the acknowledgments.
         was_running = not pending_call.done()
+        (suspension,) = _run_as_operator(stage, "suspend")["suspensions"]
     result, members = pending_call.result(), sorted(suspension["acknowledged"])
     files = list((cast.institute.place / "drafts").rglob("simulation*"))
     stage.story.print_message(
