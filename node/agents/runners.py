@@ -21,6 +21,7 @@ import structlog
 import trio
 
 from comity.node.agents.call_queue import AgentCallQueue
+from comity.node.agents.private_paths import list_private_paths
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
@@ -232,9 +233,9 @@ class RunnerManager:
         if is_preview:
             python = config.results_python or python
             limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]
-        settings = RunnerSettings(
-            str(self._home), str(folder), data, self._resolve_path(config.agents_results), *limits
-        )
+        results = self._resolve_path(config.agents_results)
+        private = list_private_paths(self.home, config, [*data, results, self._resolve_path(python)])
+        settings = RunnerSettings(str(self._home), str(folder), data, results, *limits, private)
         python = self._resolve_path(python) or sys.executable
         # The user's project reads its settings from environment variables, and must connect to this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}

@@ -42,12 +42,11 @@ from comity.node.derived_state.assets import (
     require_governance,
     resolve_asset_id,
 )
-from comity.node.derived_state.relations import find_version_relation
+from comity.node.derived_state.relations import find_dataset_location, find_version_relation
 from comity.node.derived_state.step_responses import convert_obligation_for_step
 from comity.node.intents.drafting.deciding_coalitions import InputVersion, find_latest_input_version
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.notify.lineage_outbox import find_dataset_location
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_domain_assets

@@ -90,8 +90,10 @@ def narrow_to_tables(core: CoalitionCore, response: StepResponse, assets: Collec
             if get_extract_source(group.asset) in assets:
                 outcomes = (vote.body.judgements[index].outcome for vote in votes)
                 causes += select_causes_to_display(coalition, collect_outcome_causes(outcomes))
-    outcome = "execute" if all(output.mode == "execute" for output in outputs) else "restrict"
-    return replace(response, outcome=outcome, outputs=outputs, causes=causes)
+    is_restricted = any(output.mode != "execute" for output in outputs)
+    return replace(
+        response, outcome="restrict" if is_restricted else "execute", outputs=outputs, causes=causes
+    )
 
 
 def list_unmet_requirements(

@@ -146,9 +146,9 @@ async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest
         is_in_scope = asset.isprintable() and at.is_in_scope(ReadRequest("", asset, "", 0))
         return find_model_lineage(at.core, asset) if is_in_scope else None
 
-    for entries in (body.traced, body.descriptions):
-        if entries and body.realm in ("", realm):
-            await run_generator_incrementally(at.service, _map_incrementally(save, entries))
+    entries: list[ModelLineage | AssetDescription] = [*body.traced, *body.descriptions]
+    if entries and body.realm in ("", realm):
+        await run_generator_incrementally(at.service, _map_incrementally(save, entries))
     found = await run_generator_incrementally(at.service, _map_incrementally(find, body.assets))
     return build_json_response(list(filter(None, found)))
 

@@ -49,7 +49,7 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     """The settings for the runner, which is the subprocess that executes a node's queries.
 
     Most values come from the `[agents]` section of the node's settings, and all paths are absolute. `folder` is the
-    directory for extracts, and exists only as long as the runner does.
+    directory for extracts, and exists only as long as the runner does. `private_paths` are the node's files outside `home`.
 
     These settings appear on the runner's command line, so database URLs are sent in a `DatabaseLoginsJob` instead.
     """
@@ -60,6 +60,7 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     results: str
     seconds: int
     memory_mb: int
+    private_paths: list[str] = []
 
     @property
     def cancel_marker_path(self) -> Path:

@@ -105,7 +105,7 @@ def _iter_direct_sources(draft: DraftSource, intent: VerifiedRecord[Intent]) -> 
             continue
         pairs = set[tuple[str, str]]()
         for column, parent in draft.pairs:
-            names = _list_columns(source) if lineage is None else lineage.get(asset, {}).get(parent, ())
+            names = _list_columns(source) if lineage is None else lineage.get(asset, {}).get(parent, [])
             pairs.update((column, name) for name in names)
         earlier = None
         if lineage is None or draft.earlier is not None:

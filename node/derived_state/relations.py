@@ -16,7 +16,7 @@ import msgspec
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.node.client.relation_schemas import EarlierBuild, InputRelation, RelationsResponse, RelationWrite
-from comity.node.client.step_schemas import PermittedOutput
+from comity.node.client.step_schemas import DatasetLocation, PermittedOutput
 from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
@@ -28,7 +28,7 @@ from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.derived_state.stricter_rules import find_outdated_columns
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
-from comity.node.store.state_rows import RelationRow, VersionRelationRow
+from comity.node.store.state_rows import DatasetRow, RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -218,3 +218,12 @@ def _iter_permits(version: ReplacedVersion) -> Iterator[PermittedOutput]:
             yield build_outputs_from_claims(intent.body, [permitted.claim], core.record_set.get_governance())[
                 0
             ]
+
+
+def find_dataset_location(
+    core: CoalitionCore, realm: str, asset: str, partition: str
+) -> DatasetLocation | None:
+    """Return where the newest version of a partition was written, or `None` if the node doesn't know."""
+    state = core.coalitions.node_state
+    dataset = state.find(DatasetRow, realm, asset, partition) if state.is_available else None
+    return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from comity.node.client.problems import parse_hex_id
 from comity.node.client.step_schemas import (
-    DatasetLocation,
     FailureRequest,
     FailureResponse,
     MaterializationRequest,
@@ -24,6 +23,7 @@ from comity.node.client.step_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.relations import find_dataset_location
 from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX
 from comity.node.store.state_rows import DatasetRow, LineageOutboxRow, StepFailureRow
 from comity.protocol.bodies.execution import MaterializationRecord, Permit, Start
@@ -103,15 +103,6 @@ def read_next_unsent(
     later = core.store.list_own_record_ids(core.coalition, "execution", stop, RECORD_BATCH_SIZE)
     # Pruning leaves gaps in the log, so the first query may return records beyond `stop`.
     return [record for record in ids if record not in later], OutboxPosition(stop, number)
-
-
-def find_dataset_location(
-    core: CoalitionCore, realm: str, asset: str, partition: str
-) -> DatasetLocation | None:
-    """Return where the newest version of a partition was written, or `None` if the node doesn't know."""
-    state = core.coalitions.node_state
-    dataset = state.find(DatasetRow, realm, asset, partition) if state.is_available else None
-    return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 
 
 def save_dataset_locations(

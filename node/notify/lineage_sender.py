@@ -16,6 +16,7 @@ import structlog
 import trio
 
 from comity.node.core.service import CoalitionService
+from comity.node.derived_state.relations import find_dataset_location
 from comity.node.formats.lineage_data import Json
 from comity.node.formats.openlineage import RunEventBuilder
 from comity.node.notify import lineage_outbox as outbox
@@ -69,7 +70,7 @@ class LineageSender:
             pending, next_position = await trio.to_thread.run_sync(outbox.read_next_unsent, core, sent, last)
             namespace = f"{core.identity.member}/{core.name}"
             find_location, rule_messages = (
-                partial(outbox.find_dataset_location, core),
+                partial(find_dataset_location, core),
                 await call(core.get_rule_explanations),
             )
             event_builder = RunEventBuilder(

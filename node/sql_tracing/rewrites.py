@@ -342,10 +342,14 @@ def _list_extracted_fields(extraction: Any) -> list[str]:
         return []
     names: list[str] = []
     for step in filter(None, (extraction.expression, *extraction.expressions)):
-        for part in step.walk(prune=lambda each: isinstance(each, (exp.Column, exp.Func, exp.Query))):
+        for part in step.walk(prune=_is_computed):
             if isinstance(part, (exp.JSONPathKey, exp.Identifier, exp.Literal)) and not part.is_number:
                 names += re.findall(r"[^\W\d][\w -]*", str(part.meta.get(PLACEHOLDER_PREFIX, part.this)))
     return names
+
+
+def _is_computed(part: Any) -> bool:
+    return isinstance(part, (exp.Column, exp.Func, exp.Query))
 
 
 def _merge_recursive_columns(cte: Any) -> None:

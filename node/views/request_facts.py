@@ -130,10 +130,10 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
             core, governance, intent, input_data
         ),
     }
-    return [
-        *build_scope_facts(core, intent),
-        *({"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items()),
-    ]
+    listed = build_scope_facts(core, intent)
+    for label, lines in facts.items():
+        listed.append({"label": label, "lines": words.to_api_segments(lines)})
+    return listed
 
 
 def _describe_purpose(intent: VerifiedRecord[Intent]) -> str:

@@ -270,7 +270,7 @@ def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -
         ]
         entries.append(
             {
-                **row,
+                **row,  # type: ignore[typeddict-item]  # `facts` is added below
                 "inputs_differ": listed_versions,
                 "inputs_differ_more": len(differing) - len(listed_versions),
             }

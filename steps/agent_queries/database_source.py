@@ -101,7 +101,7 @@ class DatabaseSource:
             try:
                 with ExitStack() as stack:
                     engine = stack.enter_context(self._connect(url))
-                    reader = self._search_database(engine, request, version, stack)
+                    reader: object = self._search_database(engine, request, version, stack)
                     self._stack = stack.pop_all()
                     return reader
             except FileError as exc:

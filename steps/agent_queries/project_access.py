@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client.runner_pipe import RunnerSettings
-from comity.node.node_dir.config import read_config
-from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.protocol.errors import ConfigError
 from comity.steps.agent_queries.confinement import ProjectAccess
@@ -32,34 +30,18 @@ def plan_project_access(settings: RunnerSettings, file: Path, root: Path, scratc
     home = Path(os.path.normpath(settings.home))
     if file.parent.resolve() == home.resolve():
         raise ConfigError(f"{file} is directly in the node directory. Move the project to its own directory.")
-    hidden = [Path(os.path.realpath(path)) for path in _iter_private_paths(settings)]
+    private = [home, prepare_memory_folder(create=False), *map(Path, settings.private_paths)]
+    private += [Path("/run", name) for name in _SERVICE_SOCKETS]
+    hidden = [Path(os.path.realpath(path)) for path in private]
     readable = list(_iter_paths_except(Path("/"), hidden))
     # Links aren't resolved for this comparison, because the project's authors could point one at the node's keys.
     own_folders = (Path(os.path.normpath(folder)) for folder in (file.parent, sys.prefix))
     readable += [folder.resolve() for folder in own_folders if home in folder.parents]
     # Python lists a directory to import from it, and that directory may contain the node directory.
     import_root = next(folder for folder in file.parents if not (folder / "__init__.py").is_file())
-    listable = [Path(folder).resolve() for folder in (root, import_root, *sys.path)]
+    listable = [Path(folder).resolve() for folder in (str(root), str(import_root), *sys.path)]
     writable = [scratch.resolve(), Path(os.devnull), *_iter_instance_folders(root, hidden)]
     return ProjectAccess(*(list(map(str, paths)) for paths in (readable, listable, writable)))
-
-
-def _iter_private_paths(settings: RunnerSettings) -> Iterator[Path]:
-    """Yield the node directory, and whatever the node keeps outside of it through a setting or a symbolic link."""
-    home = NodeDirectory(Path(settings.home))
-    config = read_config(home.config)
-    store = config.get_store_path(home.path).resolve()
-    yield from (home.path, store, *store.parent.glob(f"{store.stem}*{store.suffix}*"))
-    yield prepare_memory_folder(create=False)
-    yield from (Path("/run", name) for name in _SERVICE_SOCKETS)
-    names = (name for name in dir(config) if name.endswith(("_password_file", "_token_file", "_secret_file")))
-    secrets = [config.workers_key_file, *(getattr(config, name) for name in names)]
-    yield from (home.path / Path(secret).expanduser() for secret in secrets if secret)
-    data = [Path(path) for path in (*settings.data, settings.results, sys.prefix)]
-    for folder in (home.path, home.keys, home.tokens, home.workers, home.coalitions_dir):
-        for path in folder.glob("*"):
-            if not any(location.is_relative_to(path) for location in data):
-                yield path
 
 
 def _iter_paths_except(path: Path, hidden: Sequence[Path]) -> Iterator[Path]:

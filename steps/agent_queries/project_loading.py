@@ -169,7 +169,7 @@ class LazyProject:
             reply = process.exchange(message, timeout_s, self._is_canceled)
             while reply.content or reply.header or reply.needs_partner_assets:
                 if reply.needs_partner_assets:
-                    response = self._client.list_partner_assets(out_of_date=True, complete=True)
+                    response: object = self._client.list_partner_assets(out_of_date=True, complete=True)
                 else:
                     response = answer(reply)
                 reply = process.exchange(response, timeout_s, self._is_canceled)

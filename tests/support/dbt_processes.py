@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,8 @@ class DbtProcess(ComityProcess):
             os.close(requests)
             self.stdin: Any = os.fdopen(requests_writer, "wb")
         self.stdout: Any = os.fdopen(reads, "rb")
+        # `dagster-dbt` closes the pipe only if its step reads the command's events.
+        weakref.finalize(self, self.stdout.close)
 
     def read_result(self) -> subprocess.CompletedProcess[bytes]:
         with self:

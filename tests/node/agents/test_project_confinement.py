@@ -18,6 +18,7 @@ import pytest
 
 import comity
 from agents import create_agent, create_query_member, update_node_config
+from comity.node.agents.private_paths import list_private_paths
 from comity.node.client import PermittedOutput, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
 from comity.node.clock import SystemClock
@@ -177,7 +178,9 @@ class Projects:
 
     def open(self, code: str, is_canceled: Any = lambda: False) -> LazyProject:
         self.file.write_text(code)
-        settings = RunnerSettings(str(self.member.home), "", [str(self.file)], "", 30, 1_024)
+        home = NodeDirectory(self.member.home)
+        private = list_private_paths(home, read_config(home.config), [str(self.file)])
+        settings = RunnerSettings(str(home.path), "", [str(self.file)], "", 30, 1_024, private)
         project = LazyProject(self.file, settings, self.member.bridge, lambda: self._scratch, is_canceled)
         self._stack.callback(project.close)
         return project

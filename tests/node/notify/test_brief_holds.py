@@ -35,6 +35,7 @@ async def test_hold_with_reachable_members_is_reported_only_if_it_lasts(
         await notifier._queue_notifications(webhook)
         assert sent == []
         for _ in range(int(BRIEF_HOLD_S) + 5):
-            await trio.sleep(1)
+            with trio.move_on_after(1):
+                await trio.sleep_forever()
             await notifier._queue_notifications(webhook)
         assert sent == ["held"]
