@@ -49,7 +49,8 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     """The settings for the runner, which is the subprocess that executes a node's queries.
 
     Most values come from the `[agents]` section of the node's settings, and all paths are absolute. `folder` is the
-    directory for extracts, and exists only as long as the runner does. `private_paths` are the node's files outside `home`.
+    directory for extracts, and exists only as long as the runner does. `private_paths` are the node's files that are
+    outside `home`.
 
     These settings appear on the runner's command line, so database URLs are sent in a `DatabaseLoginsJob` instead.
     """
