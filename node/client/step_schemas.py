@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnCopy
+from comity.node.client.delivery_schemas import ExportRoute
 from comity.node.client.evidence_schemas import StepMeasurement as StepMeasurement  # noqa: PLC0414
 from comity.node.client.export_schemas import ExportTerms, UpstreamAllowance
 from comity.node.client.key_transport import Recipient
@@ -327,6 +328,8 @@ class StepRequest:
     """The output columns in which the step detected values from classified input columns."""
     policies: list[ProjectPolicyFiles] = field(default_factory=list[ProjectPolicyFiles])
     """The policies in the step's project."""
+    route: ExportRoute | None = None
+    """The source and destination, if the step is a run of `comity export`."""
 
 
 @dataclass(frozen=True, slots=True)
