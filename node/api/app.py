@@ -24,6 +24,7 @@ from comity.node.api import (
     agent_routes,
     audit_routes,
     bridge_routes,
+    bundle_routes,
     code_routes,
     evidence_routes,
     governance_routes,
@@ -50,6 +51,7 @@ from comity.protocol.errors import ComityError, DecodeError, TransportError, Ver
 _OPERATIONS: Final = (
     *bridge_routes.routes.operations,
     *stored_data_routes.routes.operations,
+    *bundle_routes.routes.operations,
     *lease_routes.routes.operations,
     *launch_routes.routes.operations,
     *agent_routes.routes.operations,

@@ -51,6 +51,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
 if TYPE_CHECKING:
+    from comity.node.client.bundle_schemas import VersionBundle
     from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
     from comity.node.client.column_schemas import (
         ColumnClassesRequest,
@@ -627,6 +628,15 @@ class NodeClient:
         if workloads:
             path += f"{'?' if partition is None else '&'}workloads=true"
         return self._request_bytes("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
+
+    def fetch_version_bundle(self, record_id: str) -> VersionBundle:
+        """Get the bundle for one of your organization's versions. A worker's scope must cover the asset."""
+        from comity.node.client.bundle_schemas import VersionBundle
+
+        path = f"/v1/version-bundles/{_quote_url_part(record_id)}"
+        # The response contains the bundle in base64.
+        data = self._request_bytes("GET", path, None, bytes_max=2 * BUNDLE_BYTES_MAX)
+        return _decode_response(data, VersionBundle)
 
     def get_explanation(self, name: str, column: str = "") -> WhyResponse:
         """Get the intents for a run, asset, column, or ID, each with its decision and the resulting work."""

@@ -144,6 +144,7 @@ BRIDGE = [
     ("POST", "/v1/questions"),
     ("POST", "/v1/site-answers"),
     ("POST", "/v1/pooled"),
+    ("GET", f"/v1/version-bundles/{'0' * 64}"),
 ]
 READER = [
     ("GET", path)
