@@ -220,6 +220,7 @@ TABLES: Final = {
     "sources": TableRetentionRule(),
     "file_lists": TableRetentionRule(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
     "requests": TableRetentionRule(),
+    "deliveries": TableRetentionRule(),
     # The append-only logs. Key renewal starts a new log after the old log.
     "leaves": TableRetentionRule(),
     "subtrees": TableRetentionRule(),

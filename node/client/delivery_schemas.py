@@ -31,6 +31,8 @@ class DeliveryRequest:
     sha256: str
     """The digest of the uploaded bytes. For a gzipped file, it differs from the version's digest."""
     size: int
+    salt: str = ""
+    """The hex salt of the version's digest, if that digest is salted. The node uses it only to check `sha256`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ This state can't be reconstructed from signed records. It includes:
 - The predicted outcome for each execution mode. The prediction depended on which records the node had at the time.
 - The members that abstained from voting. An abstention is not signed.
 - The versions that the step read from other coalitions.
+- The source and destination of an export, which other members must not learn.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.column_schemas import ColumnCopy
+from comity.node.client.delivery_schemas import ExportRoute
 from comity.node.client.step_schemas import ExecutionModePrediction
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -40,6 +42,7 @@ class IntentState:
         column_copies: the output columns that the step had identified as copies of input columns when it submitted this
             intent.
         later_copies: the copied columns that the step reported afterward, in its next intent.
+        route: the source and destination, if the intent is from `comity export`.
     """
 
     ticket: bytes = b""
@@ -50,6 +53,7 @@ class IntentState:
     crossed: dict[str, list[VersionSlot]] = field(default_factory=dict[str, list[VersionSlot]])
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    route: ExportRoute | None = None
 
     def encode(self) -> bytes:
         """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""

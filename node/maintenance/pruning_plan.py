@@ -35,6 +35,7 @@ from comity.node.clock import SystemClock
 from comity.node.store.record_removal import StorePruner
 from comity.node.store.rows import get_record_log
 from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT, get_int_parameter
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord, Observation
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
@@ -234,12 +235,13 @@ def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
     The record is retained if it is any of the following:
 
     - A record that a version was copied to a partner, or that such a copy was declined.
+    - A record that an export was delivered.
     - A record that someone viewed a version.
     - An unexpired code review or authorship record.
     """
     record = try_decode_record(observation, Observation)
     return record is not None and (
-        record.body.claim in (RELEASED_TO, COPY_DECLINED, PREVIEW_CLAIM)
+        record.body.claim in (RELEASED_TO, COPY_DECLINED, DELIVERY_CLAIM, PREVIEW_CLAIM)
         or (record.body.claim in OUTCOMES and now < record.body.not_after)
     )
 

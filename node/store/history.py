@@ -231,6 +231,12 @@ class HistoryReader:
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
         return dict(self._execute(statement, (self.coalition,)))
 
+    def read_delivery_details(self, record: StoredRecord) -> bytes:
+        """Return the encoded `Delivery` that an observation refers to, or empty bytes if the store doesn't have it."""
+        statement = "SELECT CAST(details AS BLOB) FROM deliveries WHERE version = ? AND record = ?"
+        rows = self._execute(statement, (b"".join(record.header.subject), record.id))
+        return next((details or b"" for (details,) in rows), b"")
+
     def count_withheld_rows(self, version: StoredRecord) -> int:
         """Return the number of rows that the permit's obligations filtered out of a version.
 

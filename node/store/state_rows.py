@@ -293,6 +293,15 @@ class StoppedStepRow(NodeRow, frozen=True):
     entry: bytes
 
 
+class DeliveryRow(TableRow, frozen=True):
+    """The ID of the observation of a version's delivery, and the encoded `Delivery` whose digest it contains."""
+
+    table = "deliveries"
+    version: bytes
+    record: bytes
+    details: bytes
+
+
 class SubtreeRootRow(TableRow, frozen=True):
     """The cached Merkle root of the `count` log leaves that start at position `first`.
 

@@ -224,7 +224,8 @@ CREATE TABLE file_checks (
 CREATE TABLE stopped_steps (slot BIGINT, kind BLOB, entry BLOB, PRIMARY KEY (slot, kind))""",
     13: """
 CREATE TABLE model_lineage (asset VARCHAR PRIMARY KEY, at BIGINT, lineage BLOB);
-CREATE TABLE descriptions (asset VARCHAR PRIMARY KEY, at BIGINT, description BLOB)""",
+CREATE TABLE descriptions (asset VARCHAR PRIMARY KEY, at BIGINT, description BLOB);
+CREATE TABLE deliveries (version BLOB PRIMARY KEY, record BLOB, details BLOB)""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -25,6 +25,7 @@ from comity.node.client.step_schemas import StepMeasurement, StepRequest
 from comity.node.core.code_file_lists import store_file_lists
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_intent_state
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.evidence import (
     collect_source_digests,
     has_device_evidence,
@@ -115,7 +116,14 @@ def submit_or_resume_intent(
         dedup=intent_draft.dedup,
         status="asking",
         state=IntentState(
-            ticket, list(chosen.trials), request.together, {}, linked, crossed, request.column_copies
+            ticket,
+            list(chosen.trials),
+            request.together,
+            {},
+            linked,
+            crossed,
+            request.column_copies,
+            route=request.route,
         ).encode(),
         updated=core.clock.now(),
     )
@@ -262,7 +270,7 @@ def _find_unfinished_intent(
     """Return the ID of the intent whose unfinished work a step continues, or `None` if there is none.
 
     If several intents qualify, the most recently started one is returned. The intent must have the same code,
-    credential, and purpose as the step. Someone who re-executes another person's run uses a different credential, and
+    credential, purpose, and route as the step. Someone who re-executes another person's run uses a different credential, and
     so gets a new intent.
     """
     if not request.goes_on:
@@ -280,6 +288,7 @@ def _find_unfinished_intent(
             or tracked.current_permit is None
             or tracked.is_from_future(core.clock.now())
             or _compute_work_key(tracked.intent.body) != work_key
+            or find_route(core, intent) != request.route
         ):
             continue
         permit_records = core.record_set.list_permit_records(tracked.current_permit.id)

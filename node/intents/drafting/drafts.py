@@ -48,6 +48,7 @@ from comity.node.intents.drafting.credentials_and_tickets import (
     resolve_step_credential,
     verify_launch_ticket,
 )
+from comity.node.intents.drafting.export_routes import require_valid_route
 from comity.node.intents.drafting.input_hints import format_missing_input_hint
 from comity.node.intents.drafting.purposes import resolve_purpose, validate_purpose
 from comity.node.messages.validation_errors import describe_validation_error
@@ -284,6 +285,7 @@ def draft_intent(
         `RequestRefusedError`: if no intent can be built, for example because of a missing credential, an input without
             lineage, or an invalid ticket.
     """
+    require_valid_route(request)
     run = _build_run_reference(core, request)
     ticket = verify_launch_ticket(core, request.ticket, run)
     credential = resolve_step_credential(core, request, defaults)
@@ -311,7 +313,8 @@ def draft_intent(
     # The same applies to a follow-up intent in a coalition that learns nothing about its copied columns.
     withdrawn = sum(row.status == "withdrawn" for row in core.store.list_intents(dedup=dedup))
     body = Intent(
-        salt=NO_SALT,
+        # Signing replaces this value with a keyed hash, so intents that differ only in their route get different IDs.
+        salt=NO_SALT if request.route is None else dedup,
         requester=credential.body.subject,
         credential=credential.id,
         purpose=purpose,
@@ -380,6 +383,8 @@ def _compute_dedup_keys(
             key_fields["way"] = way
         if request.configuration:
             key_fields["configuration"] = parse_hex_id(request.configuration, "configuration")
+        if request.route is not None:
+            key_fields["route"] = sha256(msgspec.json.encode(request.route))
         return sha256(encode(key_fields))
 
     dedup = compute_dedup_key(code)

@@ -1,0 +1,89 @@
+"""Checks an export job's report that it uploaded a version's file, and signs it in each of the version's coalitions.
+
+The upload has already happened, so neither the permit's expiry nor the current policy is a reason to refuse the report.
+
+Spec: docs/spec/execution.md section 3.3.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.deliveries import find_delivery, find_route
+from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.store.state_rows import DeliveryRow
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, Delivery
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.exchange.sealing import compute_salted_digest
+from comity.protocol.limits import INT_MAX, SALT_BYTES
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import PRODUCTION
+
+
+def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequest) -> DeliveryResponse:
+    """Sign a version's delivery, and return the record in the given coalition. A repeated report changes nothing.
+
+    Raises:
+        `RequestRefusedError`: `form_invalid`, if the report doesn't match the version, its route, or an earlier report.
+    """
+    route = find_route(core, version.body.intent)
+    header = version.header
+    if route is None or (header.member, header.outcome, header.realm) != (
+        core.identity.member,
+        "promoted",
+        PRODUCTION,
+    ):
+        raise _build_error(
+            "The version is not a production version that `comity export` committed on this node."
+        )
+    if request.destination != route.destination:
+        raise _build_error("The version was permitted for a different destination.")
+    digest = parse_hex_id(request.sha256, "sha256")
+    if not _matches_content(version, request, digest):
+        raise _build_error("The hash or size of the uploaded file differs from the version's record.")
+    records = [
+        _sign_delivery(
+            coalition,
+            record,
+            Delivery(secrets.token_bytes(SALT_BYTES), route.destination, digest, request.size),
+        )
+        for coalition, record in list_records_across_coalitions(core, version)
+    ]
+    return DeliveryResponse(records[0].hex())
+
+
+def _matches_content(version: Version, request: DeliveryRequest, digest: bytes) -> bool:
+    """Compare the uploaded bytes with the record, unless they are gzipped, because the record hashes the plain file."""
+    content = version.body.content
+    if request.destination.lower().endswith(".gz") and content.media_type == "text/csv":
+        return 0 < request.size <= INT_MAX
+    salt = parse_hex_id(request.salt, "salt") if content.salted else b""
+    return (compute_salted_digest(digest.hex(), salt), request.size) == (content.digest.hex(), content.size)
+
+
+def _sign_delivery(core: CoalitionCore, version: Version, delivery: Delivery) -> bytes:
+    """Sign and store a delivery in one coalition unless it already has one, and return the record's ID."""
+    if (found := find_delivery(core, version)) is not None:
+        earlier_record, earlier = found
+        if (earlier.sha256, earlier.size) != (delivery.sha256, delivery.size):
+            raise _build_error(
+                "A delivery of this version was already reported, with a different hash or size."
+            )
+        return earlier_record.id
+    body = Observation(NO_SALT, DELIVERY_CLAIM, shown=delivery.compute_digest())
+    record = core.identity.signing_identity.create_record(
+        "observation", body, core.clock.now(), subject=(version.id,), outcome="observed"
+    )
+    with core.store.open_batch(durable=True):
+        if not core.admit_records([record], own=True, notify=False).admitted:
+            raise _build_error(f"The coalition {core.name} no longer accepts this node's signature.")
+        core.store.save(DeliveryRow(version.id, record.id, encode(delivery)))
+    return record.id
+
+
+def _build_error(reason: str) -> RequestRefusedError:
+    return RequestRefusedError("form_invalid", f"The node can't confirm the delivery. {reason}", 422)
