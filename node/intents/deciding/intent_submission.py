@@ -270,8 +270,8 @@ def _find_unfinished_intent(
     """Return the ID of the intent whose unfinished work a step continues, or `None` if there is none.
 
     If several intents qualify, the most recently started one is returned. The intent must have the same code,
-    credential, purpose, and route as the step. Someone who re-executes another person's run uses a different credential, and
-    so gets a new intent.
+    credential, purpose, and route as the step. Someone who re-executes another person's run uses a different
+    credential, and so gets a new intent.
     """
     if not request.goes_on:
         return None
