@@ -68,6 +68,7 @@ if TYPE_CHECKING:
         WithdrawalResponse,
     )
     from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
+    from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
     from comity.node.client.export_responses import ExportsResponse
@@ -317,6 +318,12 @@ class NodeClient:
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quote_url_part(intent)}{query}", StepResponse, wait_s=wait_s)
+
+    def confirm_delivery(self, form: DeliveryRequest) -> DeliveryResponse:
+        """Report that an export's file was uploaded, so that the node signs the delivery. It is safe to retry."""
+        from comity.node.client.delivery_schemas import DeliveryResponse
+
+        return self._post("/v1/deliveries", form, DeliveryResponse)
 
     def request_lease(self, form: LeaseRequest) -> LeaseResponse:
         """Request or renew a dbt step's lease on its outputs and inputs, without waiting for it."""

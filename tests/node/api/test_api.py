@@ -125,6 +125,7 @@ BRIDGE = [
     ("POST", "/v1/latest-records"),
     ("POST", "/v1/relations"),
     ("POST", "/v1/model-lineage"),
+    ("POST", "/v1/deliveries"),
     ("POST", "/v1/leases"),
     ("POST", "/v1/leases/ended"),
     ("POST", "/v1/adoption-plans"),
