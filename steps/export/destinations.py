@@ -1,0 +1,316 @@
+"""Uploads an export's file to a local directory, an S3 bucket, or an SFTP server, and replaces it atomically.
+
+The destination changes in a single operation, the commit, after all bytes have been sent and their hash has been
+checked. The commit is a rename or an S3 request. fsspec's file objects aren't used, because they also commit when they
+are closed or garbage collected after an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import posixpath
+import re
+import secrets
+import shlex
+import stat
+import zlib
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from comity.protocol.errors import ConfigError
+from comity.steps.export.file_urls import FileUrl
+from comity.steps.export.sftp import write_sftp_chunk
+from comity.steps.storage.disk.asset_folder import get_sidecar_path
+from comity.steps.storage.disk.file_system import PRIVATE_MODES, copy_permissions, flush_folder, replace_file
+from comity.steps.storage.disk.local_paths import require_writable_path
+from comity.steps.storage.interfaces import FileError
+
+CHUNK_BYTES: Final = 1_048_576
+"""The number of bytes to read at a time, which is also how often progress is reported."""
+PART_BYTES: Final = 16 * 1_048_576
+"""The size of each part of an S3 upload. S3 allows 10,000 parts, so a file can have up to 156 GiB."""
+S3_REQUEST_MAX_S: Final = 300.0
+"""The time limit for an S3 request and its retries. botocore's own timeouts don't cover sending the request."""
+S3_ABORT_MAX_S: Final = 10.0
+"""The time limit for aborting an upload, which is short because the server may be down or the user may be waiting."""
+ABANDONED_AFTER_S: Final = 3600
+"""How long after its last write a temporary file counts as abandoned. A running upload writes to it continuously."""
+_TEMPORARY_NAME: Final = re.compile(r"\.comity-(?P<machine>[0-9a-f]{16})-(?P<pid>\d{1,9})-[0-9a-f]{8}\.part")
+
+
+class CommitUnknownError(FileError):
+    """Raised when the commit was requested but not confirmed. The destination has the previous or the new file."""
+
+
+@dataclass(frozen=True, slots=True)
+class UploadedFile:
+    """The SHA-256 hex digest and the size of the bytes at the destination, after any compression."""
+
+    sha256: str
+    size: int
+
+
+class _Transfer:
+    """The bytes to upload, and the state of their upload."""
+
+    def __init__(self) -> None:
+        self.digest = hashlib.sha256()
+        self.size = 0
+        self.may_have_committed = False
+
+    def measure(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        for chunk in filter(None, chunks):
+            self.digest.update(chunk)
+            self.size += len(chunk)
+            yield chunk
+
+
+def require_reachable(destination: FileUrl) -> None:
+    """Check what can be checked about a destination without writing to it.
+
+    Raises:
+        `ConfigError`: if the destination is unsupported or unsuitable, or its host key is not trusted.
+        `FileError`: if the server is unreachable, rejects the credentials, or has no such bucket or directory.
+    """
+    with destination.translate_errors("write"):
+        if destination.local_path is not None:
+            _require_local_destination(destination.local_path)
+            return
+        _require_supported_scheme(destination)
+        with destination.connect() as client:
+            if destination.scheme == "sftp":
+                # A drop directory may allow nothing but uploads.
+                with contextlib.suppress(PermissionError):
+                    client.stat(posixpath.dirname(destination.driver_path))
+                return
+            try:
+                _call_s3(client, destination, "list_objects_v2", Prefix=destination.path[1:], MaxKeys=1)
+            except PermissionError as exc:
+                # Unlike an invalid key, this error shows only that the writer may not list the bucket.
+                if "(AccessDenied)" not in str(exc.__cause__):
+                    raise
+
+
+def upload_file(
+    source: BinaryIO, expected_sha256: str, destination: FileUrl, on_progress: Callable[[int], None]
+) -> UploadedFile:
+    """Replace the destination with the rest of `source`, compressing it if the destination's name ends in `.gz`.
+
+    Args:
+        expected_sha256: the hex digest that the bytes of `source` must have.
+        on_progress: receives the total number of bytes that have been read from `source` so far.
+
+    Raises:
+        `CommitUnknownError`: if the destination may have been replaced with the complete new file.
+        `FileError`, `ConfigError`: if the upload failed, and the destination is unchanged.
+    """
+    _require_supported_scheme(destination)
+    transfer = _Transfer()
+    chunks = _read_verified(source, expected_sha256, on_progress)
+    chunks = transfer.measure(_compress(chunks) if destination.is_gzipped else chunks)
+    send = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}[destination.scheme]
+    try:
+        with destination.translate_errors("write"):
+            send(chunks, destination, transfer)
+    except FileError as exc:
+        if not transfer.may_have_committed:
+            raise
+        raise CommitUnknownError(
+            f"{exc} It is unknown whether the destination has the previous file or the complete new file."
+        ) from None
+    return UploadedFile(transfer.digest.hexdigest(), transfer.size)
+
+
+def _require_supported_scheme(destination: FileUrl) -> None:
+    if destination.scheme not in ("", "s3", "sftp"):
+        raise ConfigError(
+            f"Cannot export to {destination.display}, because Comity can replace a file atomically only at a local"
+            " path, an s3:// URL, or an sftp:// URL."
+        )
+
+
+def _require_local_destination(path: Path) -> None:
+    if not path.parent.is_dir():
+        # Creating the directory would hide a typo or a missing mount.
+        raise ConfigError(
+            f"The directory {path.parent} does not exist. To create it, run:",
+            command=f"mkdir -p {shlex.quote(str(path.parent))}",
+        )
+    if path.is_symlink():
+        raise ConfigError(
+            f"{path} is a symbolic link. Specify the file that it points to, or remove the link."
+        )
+    require_writable_path(path)
+    if get_sidecar_path(path).exists():
+        raise ConfigError(
+            f"{path} is the stored file of an asset, and replacing it would invalidate the records in"
+            f" {get_sidecar_path(path).name}. Specify another destination, or delete both files."
+        )
+
+
+def _read_verified(
+    source: BinaryIO, expected_sha256: str, on_progress: Callable[[int], None]
+) -> Iterator[bytes]:
+    digest = hashlib.sha256()
+    size = 0
+    while chunk := source.read(CHUNK_BYTES):
+        digest.update(chunk)
+        size += len(chunk)
+        yield chunk
+        on_progress(size)
+    if digest.hexdigest() != expected_sha256:
+        raise FileError(
+            "The staged file no longer matches its recorded hash, so the destination was not replaced."
+        )
+
+
+def _compress(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield a single gzip member, whose header has no name or time."""
+    compressor = zlib.compressobj(wbits=16 + zlib.MAX_WBITS)
+    yield from map(compressor.compress, chunks)
+    yield compressor.flush()
+
+
+def _send_to_disk(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
+    path = Path(destination.path)
+    _require_local_destination(path)
+    opener = partial(os.open, mode=PRIVATE_MODES.file if path.exists() else 0o666)
+    with _use_temporary_name(os, destination.path, transfer) as temporary:
+        with open(temporary, "xb", opener=opener) as file:
+            _remove_abandoned_files(os, temporary)
+            copy_permissions(Path(temporary), path)
+            file.writelines(chunks)
+            file.flush()
+            os.fsync(file.fileno())
+        transfer.may_have_committed = True
+        replace_file(Path(temporary), path)
+    # A drop directory may not be readable.
+    with contextlib.suppress(PermissionError):
+        flush_folder(path.parent)
+
+
+def _send_to_sftp(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
+    path = destination.driver_path
+    with destination.connect() as sftp, _use_temporary_name(sftp, path, transfer) as temporary:
+        with sftp.open(temporary, "wx") as file:
+            _remove_abandoned_files(sftp, temporary)
+            # There may be no previous file, and many servers don't support modes.
+            with contextlib.suppress(OSError, TypeError):
+                file.chmod(stat.S_IMODE(sftp.stat(path).st_mode))
+            for chunk in chunks:
+                write_sftp_chunk(file, chunk)
+        # paramiko ignores a failure to close the file, which is when some servers store it.
+        with contextlib.suppress(PermissionError):
+            if sftp.stat(temporary).st_size != transfer.size:
+                raise OSError("The server did not store the whole file")
+        transfer.may_have_committed = True
+        try:
+            sftp.posix_rename(temporary, path)
+        except TimeoutError:
+            raise
+        except OSError:
+            # Never delete the previous file to make room, because a crash would then leave no file at all.
+            try:
+                sftp.rename(temporary, path)
+            except OSError as exc:
+                raise OSError(
+                    f"The server did not rename the upload ({exc}). A server without the posix-rename extension"
+                    " can't replace a file atomically. In that case, use a new file name for each export"
+                ) from None
+
+
+@contextlib.contextmanager
+def _use_temporary_name(files: Any, path: str, transfer: _Transfer) -> Generator[str]:
+    """Yield a hidden name next to `path`, and remove that file after an error. `files` is `os` or an SFTP client."""
+    name = f".comity-{_identify_machine()}-{os.getpid()}-{secrets.token_hex(4)}.part"
+    temporary = posixpath.join(posixpath.dirname(path), name)
+    try:
+        yield temporary
+    except BaseException:
+        with contextlib.suppress(Exception):
+            files.remove(temporary)
+            # The file still had its temporary name.
+            transfer.may_have_committed = False
+        raise
+
+
+def _remove_abandoned_files(files: Any, temporary: str) -> None:
+    """Remove the temporary files that killed runs left next to `temporary`, as far as permissions allow."""
+    folder = posixpath.dirname(temporary)
+    with contextlib.suppress(OSError):
+        # Use the server's clock, which may differ from ours.
+        now = files.stat(temporary).st_mtime
+        for match in filter(None, map(_TEMPORARY_NAME.fullmatch, files.listdir(folder))):
+            path = posixpath.join(folder, match[0])
+            with contextlib.suppress(OSError, TypeError):
+                has_exited = match["machine"] == _identify_machine() and not _is_running(int(match["pid"]))
+                if has_exited or files.stat(path).st_mtime < now - ABANDONED_AFTER_S:
+                    files.remove(path)
+
+
+def _identify_machine() -> str:
+    """Return a digest of the host name and the PID namespace, within which process IDs can be compared."""
+    namespace = Path(os.path.realpath("/proc/self/ns/pid")).name
+    return hashlib.sha256(f"{os.uname().nodename} {namespace}".encode()).hexdigest()[:16]
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError as exc:
+        return isinstance(exc, PermissionError)
+    return True
+
+
+def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
+    parts = _join_into_parts(chunks)
+    first = next(parts, b"")
+    with destination.connect() as filesystem:
+        call = partial(_call_s3, filesystem, destination, Key=destination.path[1:])
+
+        def commit(method: str, **arguments: Any) -> None:
+            transfer.may_have_committed = True
+            try:
+                call(method, **arguments)
+            except PermissionError:
+                transfer.may_have_committed = False
+                raise
+
+        if len(first) < PART_BYTES:
+            commit("put_object", Body=first)
+            return
+        upload = call("create_multipart_upload")["UploadId"]
+        try:
+            uploaded: list[dict[str, Any]] = []
+            for number, part in enumerate(chain([first], parts), 1):
+                response = call("upload_part", UploadId=upload, PartNumber=number, Body=part)
+                uploaded.append({"PartNumber": number, "ETag": response["ETag"]})
+            commit("complete_multipart_upload", UploadId=upload, MultipartUpload={"Parts": uploaded})
+        except BaseException:
+            with contextlib.suppress(Exception):
+                call("abort_multipart_upload", UploadId=upload, timeout=S3_ABORT_MAX_S)
+            raise
+
+
+def _join_into_parts(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield parts of exactly `PART_BYTES`, as some stores require, and a shorter part once `chunks` is exhausted."""
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= PART_BYTES:
+            yield bytes(memoryview(buffer)[:PART_BYTES])
+            del buffer[:PART_BYTES]
+    if buffer:
+        yield bytes(buffer)
+
+
+def _call_s3(filesystem: Any, destination: FileUrl, method: str, **arguments: Any) -> Any:
+    """Send a request, with the options that s3fs is configured to add, such as encryption."""
+    arguments.setdefault("timeout", S3_REQUEST_MAX_S)
+    return filesystem.call_s3(method, filesystem.req_kw, Bucket=destination.authority, **arguments)

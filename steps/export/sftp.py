@@ -1,0 +1,119 @@
+"""Connects to an SFTP server with a verified host key and timeouts, and reads and writes its files.
+
+This module uses paramiko directly, because fsspec's SFTP file system never loads `known_hosts`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import shlex
+import threading
+from collections.abc import Generator, Mapping
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+
+TIMEOUT_S: Final = 60.0
+"""How long a server may take to respond, or to accept one chunk. `FSSPEC_SFTP_TIMEOUT` overrides it."""
+_KNOWN_HOSTS: Final = "~/.ssh/known_hosts"
+_SYSTEM_KNOWN_HOSTS: Final = "/etc/ssh/ssh_known_hosts"
+_TIMEOUT_OPTIONS: Final = ("timeout", "banner_timeout", "auth_timeout", "channel_timeout")
+_IGNORED_OPTIONS: Final = ("known_hosts", "host_key_policy", "temppath")
+"""The options that paramiko doesn't accept. In particular, `host_key_policy` can't turn off verification."""
+
+# Without a handler, paramiko's thread would print a traceback for each error that is also raised.
+logging.getLogger("paramiko").addHandler(logging.NullHandler())
+
+
+@contextlib.contextmanager
+def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
+    """Yield an SFTP client. `options` has the arguments of `SSHClient.connect`, and optionally `known_hosts`.
+
+    Raises:
+        `ConfigError`: if the host key is unknown or has changed. No credential has been sent in that case.
+    """
+    paramiko: Any = import_module("paramiko")
+    host, port, timeout = options["hostname"], int(options["port"]), float(options.get("timeout", TIMEOUT_S))
+    known_hosts = Path(options.get("known_hosts", _KNOWN_HOSTS)).expanduser()
+
+    def reject_host_key(_client: object, name: str, key: Any) -> None:
+        raise ConfigError(
+            f"The host key of {name} is not in {known_hosts}, or is revoked. Ask the server's operator whether its"
+            f" fingerprint is {key.fingerprint}. If it is, run:",
+            command=f"mkdir -p {shlex.quote(str(known_hosts.parent))} && echo"
+            f" {shlex.quote(f'{name} {key.get_name()} {key.get_base64()}')} >> {shlex.quote(str(known_hosts))}",
+        )
+
+    arguments = {name: value for name, value in options.items() if name not in _IGNORED_OPTIONS}
+    with paramiko.SSHClient() as client:
+        _load_host_keys(client, [Path(_SYSTEM_KNOWN_HOSTS), known_hosts])
+        client.set_missing_host_key_policy(SimpleNamespace(missing_host_key=reject_host_key))
+        try:
+            client.connect(**arguments | dict.fromkeys(_TIMEOUT_OPTIONS, timeout) | {"port": port})
+        except paramiko.BadHostKeyException as exc:
+            raise ConfigError(
+                f"The host key of {host} has changed, so another server may be impersonating it. If its operator"
+                f" confirms the fingerprint {exc.key.fingerprint}, remove the old key from {known_hosts}."
+            ) from None
+        with _disconnect_after(client, timeout):
+            sftp = client.open_sftp()
+        sftp.get_channel().settimeout(timeout)
+        yield sftp
+
+
+@contextlib.contextmanager
+def open_sftp_file(sftp: Any, path: str) -> Generator[Any]:
+    """Open a file for reading. Each block is fetched with parallel requests, instead of one round trip per 32 KiB."""
+    with sftp.open(path, "rb") as file:
+        size = file.stat().st_size
+
+        def fetch_range(_path: str, start: int, end: int) -> bytes:
+            return b"".join(file.readv([(start, min(end, size) - start)]))
+
+        ranges = SimpleNamespace(cat_file=fetch_range)
+        yield import_module("fsspec.spec").AbstractBufferedFile(ranges, path, size=size)
+
+
+def write_sftp_chunk(file: Any, chunk: bytes) -> None:
+    """Write a chunk that isn't empty, and wait until the server has confirmed all of it."""
+    channel = file.sftp.get_channel()
+    with _disconnect_after(channel.get_transport(), channel.gettimeout()):
+        file.set_pipelined(True)
+        file.write(chunk[:-1])
+        # paramiko discards the errors of pipelined writes, unless a write that isn't pipelined follows them.
+        file.set_pipelined(False)
+        file.write(chunk[-1:])
+
+
+def _load_host_keys(client: Any, files: list[Path]) -> None:
+    """Load the keys in `known_hosts` files. paramiko's own loader fails on `@revoked` and `@cert-authority` lines."""
+    lines: list[str] = []
+    for file in files:
+        with contextlib.suppress(FileNotFoundError):
+            lines += map(str.strip, file.read_text(errors="replace").splitlines())
+    revoked = " ".join(line for line in lines if line.startswith("@revoked")).split()
+    for line in lines:
+        # Like OpenSSH, skip invalid lines.
+        with contextlib.suppress(Exception):
+            entry = import_module("paramiko.hostkeys").HostKeyEntry.from_line(" ".join(line.split()))
+            if not line.startswith(("#", "@")) and entry.key.get_base64() not in revoked:
+                for name in entry.hostnames:
+                    client.get_host_keys().add(name, entry.key.get_name(), entry.key)
+
+
+@contextlib.contextmanager
+def _disconnect_after(connection: Any, timeout_s: float) -> Generator[None]:
+    """Close the connection if the block takes too long, for the operations to which paramiko applies no timeout."""
+    timer = threading.Timer(timeout_s, connection.close)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    except EOFError:
+        raise ConnectionError("The server closed the connection or stopped responding") from None
+    finally:
+        timer.cancel()
