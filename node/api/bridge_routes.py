@@ -51,6 +51,7 @@ from comity.node.client.governance_schemas import (
 from comity.node.client.list_filters import REMAINING_COUNT_HEADER, REMAINING_COUNT_MAX
 from comity.node.client.permit_values import PermitValues, PermitValuesRequest
 from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
+from comity.node.client.source_schemas import SourceLookupRequest, SourceLookupResponse
 from comity.node.client.step_schemas import (
     FOLLOWING_STARTS_MAX,
     CheckRequest,
@@ -83,6 +84,7 @@ from comity.node.derived_state.compared_columns import collect_columns_to_compar
 from comity.node.derived_state.record_gaps import remember_view
 from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.derived_state.source_lookup import find_recorded_sources
 from comity.node.derived_state.table_reads import find_undeclared_assets
 from comity.node.derived_state.unclassified_assets import check_new_version_classified
 from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
@@ -328,6 +330,12 @@ async def verify_input_read(at: NodeContextParam, body: ReadRequest) -> Response
 async def check_undeclared_table_read(at: NodeContextParam, body: TableReadRequest) -> Response:
     """Find the governed assets stored in a table that a step reads without declaring it."""
     return await at.call_and_respond(find_undeclared_assets, at.core, body)
+
+
+@routes.post("/export-sources", SourceLookupResponse)
+async def look_up_export_source(at: NodeContextParam, body: SourceLookupRequest) -> Response:
+    """Find the recorded assets that the source of an export may contain."""
+    return await at.call_and_respond(find_recorded_sources, at.core, body)
 
 
 @routes.post("/unknown-records", list[str])

@@ -22,7 +22,7 @@ _COMMANDS_BY_FOLDER: Final = {
     "operating": "config init node page renew worker",
     "provenance": "audit invalidate lineage usage uses verification verify withheld",
     "rules": "audit-mode evidence owner-policy policy record reference release taxonomy transition waive",
-    "running": "adopt dbt dev exec inspect launch offer pool preview share",
+    "running": "adopt dbt dev exec export inspect launch offer pool preview share",
 }
 COMMAND_FOLDERS: Final = {
     name: folder for folder, names in _COMMANDS_BY_FOLDER.items() for name in names.split()

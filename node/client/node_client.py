@@ -125,6 +125,7 @@ if TYPE_CHECKING:
         WaitingIntent,
     )
     from comity.node.client.result_preview_schemas import ResultDetails, ResultPreviewSection
+    from comity.node.client.source_schemas import SourceLookupRequest, SourceLookupResponse
     from comity.node.client.step_schemas import (
         CheckRequest,
         CheckResponse,
@@ -466,6 +467,12 @@ class NodeClient:
         from comity.node.client.step_schemas import TableReadResponse
 
         return self._post("/v1/table-reads", form, TableReadResponse)
+
+    def find_recorded_sources(self, form: SourceLookupRequest) -> SourceLookupResponse:
+        """Find the recorded assets that the source of an export may contain."""
+        from comity.node.client.source_schemas import SourceLookupResponse
+
+        return self._post("/v1/export-sources", form, SourceLookupResponse)
 
     def report_failure(self, form: FailureRequest) -> FailureResponse:
         """Report that a step failed without a result, for OpenLineage."""

@@ -11,7 +11,8 @@ from __future__ import annotations
 import importlib
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
@@ -24,21 +25,16 @@ from comity.steps.enforcement.column_names import (
     fold_case,
     match_known_names,
 )
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter, connect_engine
+from comity.steps.engines.connections import ConnectedTable, connect_engine
 from comity.steps.engines.contents import measure_partition_as
 from comity.steps.engines.engine_base import Engine, EngineFailedError
+from comity.steps.engines.postgresql_snapshots import connect_read_only, fetch_table_identity
 from comity.steps.engines.table import Table, TableName
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 from comity.steps.storage.interfaces import FileError, FileMissingError
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.formats import UnhashableError, build_unwritable_error
 
-_CONNECTION_DEFAULTS: Final = {
-    "connect_timeout": "5",
-    "keepalives_idle": "10",
-    "keepalives_interval": "5",
-    "fallback_application_name": "comity",
-}
 _CANDIDATES_SQL: Final = """
 select nspname, relname from pg_class join pg_namespace n on n.oid = relnamespace
 where relkind in ('r', 'p', 'v', 'm', 'f') and nspname !~ '^(pg_|information_schema$)'
@@ -114,13 +110,7 @@ class DatabaseSource:
             driver: Any = importlib.import_module("psycopg2")
         except ImportError:
             raise FileError("The PostgreSQL driver is missing. Install the `postgresql` extra.") from None
-
-        def open_connection() -> Any:
-            defaults = _CONNECTION_DEFAULTS | {"password": self.logins.default_password or None}
-            connection = driver.connect(**defaults | driver.extensions.parse_dsn(url))
-            connection.readonly = True
-            return closing(connection)
-
+        open_connection = partial(connect_read_only, driver, url, self.logins.default_password)
         with connect_engine(open_connection, "this URL") as engine, self._watch_for_cancellation(engine):
             yield engine
 
@@ -180,8 +170,8 @@ class DatabaseSource:
     ) -> Any:
         engine = target.engine
         engine.run(_DETECT_DISCONNECT_SQL)
-        identity = _fetch_table_identity(target)
-        for partition_filter in self._list_partition_filters(target, request.partition):
+        identity = fetch_table_identity(target)
+        for partition_filter in target.list_partition_filters(request.partition, self._partition_column):
             if self._is_canceled():
                 raise FileError("The call was canceled.")
             rows = target.build_partition_subquery(partition_filter)
@@ -197,32 +187,20 @@ class DatabaseSource:
             f"The rows of {target} differ from the record{_PARTITION_HINT if request.partition else ''}"
         )
 
-    def _list_partition_filters(self, target: ConnectedTable, partition: str) -> list[PartitionFilter]:
-        """List the filters that may select a partition. Only the project knows the column, so the digest decides."""
-        columns = list(target.engine.get_column_types(target.sql)) if partition else []
-        columns.sort(key=lambda name: name != self._partition_column)
-        return [*({name: partition} for name in columns), {}]
-
     def _iter_batches(self, target: ConnectedTable, identity: int, reader: Any) -> Iterator[Any]:
         with suppress(EngineFailedError), target.engine.translate_errors(""):
             for batch in reader:
-                if self._is_canceled() or _fetch_table_identity(target) != identity:
+                if self._is_canceled() or fetch_table_identity(target) != identity:
                     break
                 yield batch
             else:
-                if _fetch_table_identity(target) == identity:
+                if fetch_table_identity(target) == identity:
                     self.release()
                     return
         raise build_unwritable_error(
             "data_unreadable",
             "The database stopped sending the table's rows, or replaced the table. Try again.",
         )
-
-
-def _fetch_table_identity(target: ConnectedTable) -> int:
-    """Return the OID that a table's name refers to now. Neither a snapshot nor a lock prevents a schema swap."""
-    name = target.engine.quote_literal(target.sql)
-    return int(target.engine.fetch_first_column(f"select {name}::regclass::oid")[0])
 
 
 def _select_needed_columns(engine: Engine, rows: str, request: PartitionLookup) -> str:

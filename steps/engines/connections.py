@@ -114,6 +114,12 @@ class ConnectedTable:
             }
         return {asset: name for asset, name in full_names.items() if name is not None and name in names}
 
+    def list_partition_filters(self, partition: str, likely_column: str) -> list[PartitionFilter]:
+        """List the filters that may select a partition. Only the project knows the column, so the digest decides."""
+        columns = list(self.engine.get_column_types(self.sql)) if partition else []
+        columns.sort(key=lambda name: name != likely_column)
+        return [*({name: partition} for name in columns), {}]
+
     def build_partition_subquery(self, partition_filter: PartitionFilter, within: str = "") -> str:
         """Return a SQL table expression for the rows of one partition.
 

@@ -50,19 +50,24 @@ def prepare_file(
     return path
 
 
-@contextlib.contextmanager
-def open_work_folder(output_file: Path | None) -> Generator[Path]:
-    """Yield a temporary work directory on the same disk as `output_file`, or in memory if that is `None`.
+def open_work_folder(output_file: Path | None) -> contextlib.AbstractContextManager[Path]:
+    """Provide a temporary work directory on the same disk as `output_file`, or in memory if that is `None`.
 
     Raises:
         `FileError`: if the directory can't be created.
         `ConfigError`: if no in-memory directory is available.
     """
     root = output_file.parent / STAGING_FOLDER if output_file is not None else prepare_memory_folder()
-    path = root / f"{_WORK_PREFIX}{secrets.token_hex(16)}"
+    return open_private_folder(root, _WORK_PREFIX)
+
+
+@contextlib.contextmanager
+def open_private_folder(root: Path, prefix: str) -> Generator[Path]:
+    """Yield a temporary directory in `root`, after deleting those with the same prefix that killed processes left."""
+    path = root / f"{prefix}{secrets.token_hex(16)}"
     try:
         root.mkdir(PRIVATE_MODES.folder, parents=True, exist_ok=True)
-        for old_folder in root.glob(f"{_WORK_PREFIX}*"):
+        for old_folder in root.glob(f"{prefix}*"):
             # The process that created a work directory holds this lock until it exits.
             if is_lock_abandoned(old_folder / _LOCK_FILE):
                 shutil.rmtree(old_folder, ignore_errors=True)

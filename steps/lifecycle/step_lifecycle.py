@@ -21,6 +21,7 @@ from comity.node.client import (
     OutputSpec,
     PermittedOutput,
     ReadRequest,
+    ReadResponse,
     RefusalRequest,
     StepRequest,
     StepResponse,
@@ -119,7 +120,7 @@ class StepLifecycle:
     recorded_outputs: set[AssetPartitionKey] = field(default_factory=set[AssetPartitionKey])
     """The full asset ID and partition of each output that has been recorded."""
     project: Path | None = None
-    """The directory of the step's code, for when `code` doesn't provide it."""
+    """The directory in whose project the step looks for policy files. Defaults to the root of `code`."""
     input_facts: InputFacts = field(default_factory=InputFacts)
     """What the runner knows about its inputs, from which `start` builds the evidence for the node."""
     view_outputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
@@ -184,7 +185,7 @@ class StepLifecycle:
     def exports(self) -> StepExports:
         if self._exports is None:
             self._exports = StepExports(
-                self.client, self.request, self.code.root if self.code else self.project
+                self.client, self.request, self.project or (self.code.root if self.code else None)
             )
         return self._exports
 
@@ -325,11 +326,15 @@ class StepLifecycle:
         Raises:
             `StepError`: if the request to the node fails.
         """
+        return self.compare_with_record(asset, partition, UNBOUND).media_type
+
+    def compare_with_record(self, asset: str, partition: str, content: MeasuredVersion) -> ReadResponse:
+        """Ask the node whether `content` is the expected version of an input, without counting that as a read."""
         request = ReadRequest(
-            self.response.intent, asset, UNBOUND.digest, 0, partition, realm=self.response.apart
+            self.response.intent, asset, content.digest, content.size, partition, realm=self.response.apart
         )
         try:
-            return self.client.verify_input(replace(request, to_check=self._is_check_only)).media_type
+            return self.client.verify_input(replace(request, to_check=self._is_check_only))
         except NodeError as exc:
             raise translate_node_error(
                 ReadRefused, f"Cannot verify {describe_asset_partition(asset, partition)}", exc

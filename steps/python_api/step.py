@@ -185,16 +185,27 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
         step=name or (output_locations or input_locations)[0].asset.name,
         job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
         code=code.digest,
-        outputs=[_build_output_spec(location) for location in output_locations],
-        inputs=[InputSpec(location.name, location.asset.partition) for location in input_locations],
+        outputs=[],
         revision=revision,
         purpose=purpose,
-        together=True,
     )
+    request = build_step_request(request, input_locations, output_locations)
     request, code = attach_step_source(attach_authorization(request, credential, ticket, node), code, caller)
     stores = _list_stores(store, [*input_locations, *output_locations])
     facts = InputFacts(is_waived=unbound_reads == "allow", stores=stores)
-    return _run_governed_block(request, code, node, wait_max_s, input_locations, output_locations, facts)
+    return run_governed_block(request, code, node, wait_max_s, input_locations, output_locations, facts)
+
+
+def build_step_request(
+    template: StepRequest, inputs: Sequence[AssetLocation], outputs: Sequence[AssetLocation]
+) -> StepRequest:
+    """Add a step's inputs and outputs to its request. The step writes either all of the outputs or none."""
+    return replace(
+        template,
+        outputs=[_build_output_spec(location) for location in outputs],
+        inputs=[InputSpec(location.name, location.asset.partition) for location in inputs],
+        together=True,
+    )
 
 
 def _list_stores(default: StoreOrPath | None, locations: Sequence[AssetLocation]) -> list[Store]:
@@ -538,7 +549,7 @@ class Step:
 
 
 @contextlib.contextmanager
-def _run_governed_block(
+def run_governed_block(
     request: StepRequest,
     code: CodeMeasurement,
     node: NodeLocation | None,
@@ -546,11 +557,16 @@ def _run_governed_block(
     inputs: Sequence[AssetLocation],
     outputs: Sequence[AssetLocation],
     facts: InputFacts,
+    *,
+    project: Path | None = None,
 ) -> Generator[Step]:
-    """Run a `with` block as a governed step: get a permit, yield the `Step`, and then commit its outputs."""
+    """Run a `with` block as a governed step: get a permit, yield the `Step`, and then commit its outputs.
+
+    `project` is where to look for the policy files, if that isn't the directory of the code.
+    """
     # Frame 2 contains the `with` statement, and frame 1 belongs to contextlib.
     scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs])
+    lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs], project or code.root)
     lifecycle.input_facts = facts
     block = Step(lifecycle, inputs, outputs)
     try:
@@ -606,6 +622,7 @@ def _request_permit(
     node: NodeLocation | None,
     wait_max_s: float,
     locations: Sequence[AssetLocation],
+    project: Path,
 ) -> StepLifecycle:
     """Submit the step's intent to the node, wait for a decision, and return the lifecycle of the permitted step.
 
@@ -651,14 +668,14 @@ def _request_permit(
             f"Step {request.step} was refused: {permit_requests.format_reasons(causes)}.", causes
         )
     try:
-        response = permit_requests.request_decision(client, request, wait_max_s, log_waiting, code.root)
+        response = permit_requests.request_decision(client, request, wait_max_s, log_waiting, project)
     except NodeError as exc:
         raise permit_requests.build_submission_error(request.step, exc) from exc
     if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
         raise permit_requests.build_not_permitted_error(
             request.step, response, time.monotonic() - start_time, _RETRY_ADVICE
         )
-    return StepLifecycle(client, request, response, code, wait_max_s=wait_max_s)
+    return StepLifecycle(client, request, response, code, wait_max_s=wait_max_s, project=project)
 
 
 @contextlib.contextmanager

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from contextlib import nullcontext, redirect_stdout
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
@@ -18,6 +16,7 @@ from comity.node.cli.terminal.options import (
     declare_argument,
     declare_number_option,
     declare_option,
+    find_step_node_directory,
 )
 from comity.node.cli.terminal.output import print_json
 
@@ -71,7 +70,7 @@ def run_dbt(
     """
     from comity.node.dev.dbt_project import load_dbt_function
 
-    home = _find_node_directory(at.home)
+    home = find_step_node_directory(at.home)
     if credential and home is not None:
         credential = at.load_signing_context().resolve_record_id(credential, "credential")
     with redirect_stdout(sys.stderr) if at.as_json else nullcontext():
@@ -87,15 +86,3 @@ def run_dbt(
     if at.as_json:
         print_json(report)
     raise typer.Exit(report["status"])
-
-
-def _find_node_directory(home: Path | None) -> Path | None:
-    """Return the node directory, or `None` if the environment selects a worker's node or a local node."""
-    from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
-    from comity.node.client.local_node import LOCAL_VARIABLE
-    from comity.node.node_dir.node_directory import find_node_directory
-
-    is_local = os.environ.get(LOCAL_VARIABLE) == "1" and HOME_VARIABLE not in os.environ
-    if home is None and (is_local or any(name in os.environ for name in WORKER_VARIABLES)):
-        return None
-    return find_node_directory(home, os.environ).path.absolute()

@@ -199,16 +199,21 @@ def _load_process_runner() -> ProcessRunner:
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINT_GROUP))
+    require_tables_extra(has_entry_point=bool(entries))
+    run_process: ProcessRunner = entries[0].load()
+    return run_process
+
+
+def require_tables_extra(*, has_entry_point: bool = True) -> None:
+    """Raise `ConfigError`, with the installation command, unless the packages that read tables are installed."""
     missing = sorted(name for name in REQUIRED_PACKAGES if find_spec(name) is None)
-    if not entries or missing:
+    if not has_entry_point or missing:
         missing_name = missing[0] if missing else "Comity's file storage support"
         raise ConfigError(
             f"This command requires the `tables` extra, but {missing_name} is not installed. Install the extra from"
             " the same source as Comity:",
             command="pip install '/path/to/comity[tables]'",
         )
-    run_process: ProcessRunner = entries[0].load()
-    return run_process
 
 
 _SUCCESSFUL_OUTPUT_STATES: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungoverned"})

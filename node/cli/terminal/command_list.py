@@ -10,6 +10,7 @@ GROUPS: Final = {
         "init": "Set up your organization's node and initial policy.",
         "node": "Start, stop, check, back up, and restore a node.",
         "policy": "Write, test, and publish policies.",
+        "export": "Send a table to a recipient as a file, with policy applied.",
         "audit-mode": "See what a policy would change without enforcing it.",
         "why": "Explain what happened to a run, asset, or column.",
         "waiting": "List waiting steps and what they are waiting for.",

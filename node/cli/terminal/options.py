@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -306,3 +307,15 @@ def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # 
     if closed is not None:
         return closed
     return not as_json and sys.stdin.isatty()
+
+
+def find_step_node_directory(home: Path | None) -> Path | None:
+    """Return the node directory, or `None` if the environment selects a worker's node or a local node."""
+    from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
+    from comity.node.client.local_node import LOCAL_VARIABLE
+    from comity.node.node_dir.node_directory import find_node_directory
+
+    is_local = os.environ.get(LOCAL_VARIABLE) == "1" and HOME_VARIABLE not in os.environ
+    if home is None and (is_local or any(name in os.environ for name in WORKER_VARIABLES)):
+        return None
+    return find_node_directory(home, os.environ).path.absolute()

@@ -96,6 +96,7 @@ BRIDGE = [
     ("GET", f"/v1/steps/{'0' * 64}"),
     ("POST", "/v1/reads"),
     ("POST", "/v1/table-reads"),
+    ("POST", "/v1/export-sources"),
     ("POST", "/v1/unknown-records"),
     ("POST", "/v1/dbt-declarations"),
     ("POST", "/v1/discards"),

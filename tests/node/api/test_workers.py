@@ -191,6 +191,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
 
 UNBOUNDED = {
     "/v1/table-reads",
+    "/v1/export-sources",
     "/v1/unknown-records",
     "/v1/dbt-declarations",
     "/v1/governed-assets",

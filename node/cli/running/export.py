@@ -1,0 +1,228 @@
+"""The `comity export` command, which sends a table to a destination as a file. `steps/export/` does the work."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from comity.node.cli.running.exec import require_tables_extra
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE, get_exit_status
+from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    RunCredentialOption,
+    TicketOption,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+    find_step_node_directory,
+)
+from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.messages.escaping import quote_for_shell
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.steps.export.command import Export, ExportReport, ListImport
+    from comity.steps.lifecycle.errors import StepError
+
+app = create_command_group()
+
+_EXIT_STATUS_HELP: Final = (
+    f"[bold]Exit status:[/bold] 0 delivered; {NEGATIVE} refused, failed, or delivery not confirmed; {USAGE} invalid"
+    f" option or setting; {UNREACHABLE} node unreachable; {DEFERRED} decision pending."
+)
+_FROM_HELP: Final = (
+    "A .csv or .parquet file (path or URL), or, with --table, a postgresql:// or snowflake:// URL or a"
+    " DuckDB file."
+)
+_LIST_HELP: Final = (
+    "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
+    " Can be repeated."
+)
+_ID_COLUMN_HELP: Final = (
+    "The column that contains a list's IDs, unless the list has only one. Pass it once, or once for each"
+    " --list."
+)
+
+
+@register_command(
+    app,
+    "export",
+    "comity export exports/vendor --from customers.csv --to vendor.csv --bundle vendor.bundle",
+    "comity export exports/vendor --from postgresql://reader@db/warehouse --table marts.customers"
+    " --to s3://outbound/vendor.csv.gz --list lists/opt_outs=opt_outs.csv --id-column customer_id",
+    statuses=_EXIT_STATUS_HELP,
+)
+def export(  # one parameter per option
+    at: CommonOptions,
+    asset: Annotated[
+        str, declare_argument("ASSET", "The export's name in the policy, such as exports/vendor.")
+    ],
+    source: Annotated[str, declare_option("SOURCE", _FROM_HELP, "--from")],
+    destination: Annotated[
+        str,
+        declare_option(
+            "FILE", "A .csv, .csv.gz, or .parquet file: a path, or an s3:// or sftp:// URL.", "--to"
+        ),
+    ],
+    table: Annotated[
+        str, declare_option("NAME", "The table to read from the database, as written in SQL.")
+    ] = "",
+    lists: Annotated[list[str] | None, declare_option("ASSET=SOURCE", _LIST_HELP, "--list")] = None,
+    id_column: Annotated[list[str] | None, declare_option("NAME", _ID_COLUMN_HELP)] = None,
+    bundle: Annotated[
+        Path | None,
+        declare_option(
+            "FILE", "Write a bundle for the recipient. It reveals your policy and upstream asset names."
+        ),
+    ] = None,
+    source_asset: Annotated[
+        str, declare_option("ASSET", "Require the source to match this asset's record.")
+    ] = "",
+    unrecorded: Annotated[
+        bool,
+        declare_flag("--unrecorded", "State that the source isn't the asset recorded in a similar location."),
+    ] = False,
+    separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
+    encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",
+    purpose: Annotated[
+        str, declare_option("NAME", "Purpose of the export. Defaults to the node's setting.")
+    ] = "",
+    wait: Annotated[
+        int,
+        declare_number_option(
+            0, 3_600, "Maximum time to wait for an approval or a quorum.", metavar="SECONDS"
+        ),
+    ] = 0,
+    credential: RunCredentialOption = "",
+    ticket: TicketOption = None,
+) -> None:
+    """Send the permitted columns and rows of a table to a file, and record the delivery.
+
+    Comity applies the export's allowlist, masks, and filters, and scans the result for PII. It then records the
+    file's hash, uploads the file, and signs the delivery. If the export is refused or interrupted, the destination
+    keeps its previous file.
+
+    The first run of a new export sends nothing. It reports the source's columns, so that `comity policy review` can
+    build the allowlist. If the source has a record, it must match that record. See docs/exporter.md.
+    """
+    require_tables_extra()
+    from comity.steps.export.command import Export, ExportOptions
+    from comity.steps.lifecycle.errors import StepError
+    from comity.steps.tables.formats import CsvSettings
+
+    home = find_step_node_directory(at.home)
+    if credential and home is not None:
+        credential = at.load_signing_context().resolve_record_id(credential, "credential")
+    options = ExportOptions(
+        asset=asset,
+        source=source,
+        table=table,
+        destination=destination,
+        lists=_parse_lists(lists or [], id_column or []),
+        source_asset=source_asset,
+        is_unrecorded=unrecorded,
+        csv=CsvSettings(separator=separator, encoding=encoding),
+        purpose=purpose,
+        wait_s=float(wait),
+        home=home,
+        credential=credential,
+        ticket=ticket,
+    )
+    if bundle is not None:
+        _require_bundle_path(bundle)
+    # Unwind as for Ctrl-C, so that a scheduler's termination also removes staged and partly uploaded files.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    error: StepError | None = None
+    with show_progress("starting", as_json=at.as_json) as progress:
+        job = Export(options, progress.update)
+        try:
+            job.run()
+        except StepError as exc:
+            error = exc
+    if error is not None:
+        raise _report_failure(job.report, error, as_json=at.as_json)
+    _report_delivery(job, bundle, as_json=at.as_json)
+
+
+def _parse_lists(lists: list[str], id_columns: list[str]) -> list[ListImport]:
+    from comity.steps.export.command import ListImport
+
+    if id_columns and (not lists or len(id_columns) not in (1, len(lists))):
+        raise ConfigError("Pass --id-column once for all lists, or once for each --list.")
+    columns = id_columns if len(id_columns) == len(lists) else (id_columns or [""]) * len(lists)
+    imports: list[ListImport] = []
+    for entry, column in zip(lists, columns, strict=True):
+        asset, _, source = entry.partition("=")
+        if not asset or not source or ":" in asset:
+            raise ConfigError("--list must have the form ASSET=SOURCE, such as lists/opt_outs=opt_outs.csv.")
+        imports.append(ListImport(asset, source, column))
+    return imports
+
+
+def _require_bundle_path(bundle: Path) -> None:
+    """Fail before anything is sent if the bundle couldn't be written, or would replace a table."""
+    if (
+        bundle.is_dir()
+        or not bundle.parent.is_dir()
+        or bundle.suffix.lower() in (".csv", ".gz", ".parquet", ".duckdb")
+    ):
+        raise ConfigError("--bundle must be a file in an existing local directory, such as vendor.bundle.")
+
+
+def _report_failure(report: ExportReport, error: StepError, *, as_json: bool) -> typer.Exit:
+    report.outcome = error.outcome
+    report.intent = report.intent or error.intent
+    if as_json:
+        problem = {"code": next(iter(error.codes), error.outcome), "message": str(error), "hint": ""}
+        causes = [asdict(cause) for cause in error.causes]
+        needs = [asdict(need) for need in error.needs]
+        print_json({**asdict(report), "causes": causes, "needs": needs, "error": problem})
+    print_to_stderr(str(error))
+    if report.version is None:
+        print_to_stderr(f"Nothing was sent to {report.destination}.")
+    if error.outcome in ("defer", "held"):
+        return typer.Exit(DEFERRED)
+    return typer.Exit(NEGATIVE if error.node_error is None else get_exit_status(error.node_error))
+
+
+def _report_delivery(job: Export, bundle: Path | None, *, as_json: bool) -> None:
+    from comity.node.node_dir.private_files import write_file
+
+    report = job.report
+    version = report.version
+    assert version is not None  # noqa: S101  # a delivered export has a version
+    sent = f"{format_count(version.rows, 'row')} and {format_count(len(version.columns), 'column')}"
+    lines = [
+        *(f"Imported {format_count(each.rows, 'row')} into {each.asset}." for each in report.lists),
+        f"Sent {sent} to {report.destination} (record {shorten_id(version.record)}).",
+    ]
+    value: dict[str, object] = {**asdict(report), "bundle": "", "fingerprint": "", "verify": ""}
+    if bundle is None:
+        lines.append("To let the recipient verify a file, add --bundle FILE.")
+        show_lines(value, as_json, *lines)
+        return
+    try:
+        proof = job.client.fetch_version_bundle(version.record)
+        write_file(bundle, proof.bundle, mode=0o644)
+    except BaseException:
+        print_to_stderr(f"{lines[-1]} The delivery is confirmed, but the bundle was not written.")
+        raise
+    command = (
+        f"comity verify {quote_for_shell(bundle)} --data {quote_for_shell(job.describe_file())}"
+        f" --fingerprint {proof.fingerprint}"
+    )
+    if proof.partners:
+        lines.append(f"The bundle reveals the policy and the members of {proof.coalition_name}.")
+    lines.append(
+        "Give the recipient the bundle and, through another channel, the fingerprint in this command:"
+    )
+    value |= {"bundle": str(bundle), "fingerprint": proof.fingerprint, "verify": command}
+    show_lines(value, as_json, *lines, f"  {command}")

@@ -1,0 +1,90 @@
+"""Finds the recorded assets that an export's source may contain, from the locations that steps have reported."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+
+from comity.node.client.source_schemas import RecordedSource, SourceLookupRequest, SourceLookupResponse
+from comity.node.client.step_schemas import DatasetLocation
+from comity.node.client.stored_data_schemas import RelationBuild
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.store.state_rows import DatasetRow, RelationRow
+
+
+def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> SourceLookupResponse:
+    """Return the assets that were recorded in a source's location, or in a similar one.
+
+    Raises:
+        `RequestRefusedError`: if the locations can't be read, or an unavailable coalition may govern a match.
+    """
+    exact: dict[str, DatasetLocation] = {}
+    similar: dict[str, DatasetLocation] = {}
+    for asset, recorded in _iter_recorded_locations(core):
+        for dataset in request.datasets:
+            if _is_same_location(recorded, dataset):
+                exact[asset] = recorded
+            elif _is_similar_location(recorded, dataset):
+                similar[asset] = recorded
+
+    def describe_all(matches: dict[str, DatasetLocation]) -> list[RecordedSource]:
+        sources = (
+            _describe_asset(core, asset, f"{location.name} at {location.namespace}")
+            for asset, location in sorted(matches.items())
+        )
+        return [source for source in sources if source is not None]
+
+    named = [_describe_asset(core, resolve_asset_id(core, name)) for name in request.assets]
+    return SourceLookupResponse(describe_all(exact), describe_all(similar), named)
+
+
+def _iter_recorded_locations(core: CoalitionCore) -> Iterator[tuple[str, DatasetLocation]]:
+    """Yield where each partition was last written, and every relation that dbt has built a model into."""
+    state = core.coalitions.node_state
+    state.require_available()
+    realm = get_default_environment(core)
+    for dataset in state.find_all(DatasetRow, realm):
+        yield dataset.asset, DatasetLocation(dataset.namespace, dataset.name)
+    for row in state.find_all(RelationRow, realm):
+        relation = msgspec.json.decode(row.build, type=RelationBuild).relation
+        namespace = (
+            f"duckdb://{unquote(urlsplit(relation.file).path)}" if relation.file else relation.warehouse
+        )
+        yield row.asset, DatasetLocation(namespace, relation.name)
+
+
+def _get_scheme(location: DatasetLocation) -> str:
+    return location.namespace.partition("://")[0]
+
+
+def _has_same_name(recorded: DatasetLocation, source: DatasetLocation) -> bool:
+    if _get_scheme(source) in ("file", "s3", "gs"):
+        return recorded.name == source.name
+    return recorded.name.casefold() == source.name.casefold()
+
+
+def _is_same_location(recorded: DatasetLocation, source: DatasetLocation) -> bool:
+    return recorded.namespace.casefold() == source.namespace.casefold() and _has_same_name(recorded, source)
+
+
+def _is_similar_location(recorded: DatasetLocation, source: DatasetLocation) -> bool:
+    if recorded.namespace == source.namespace:
+        return source.name.startswith(f"{recorded.name.rstrip('/')}/")
+    return _get_scheme(recorded) == _get_scheme(source) and _has_same_name(recorded, source)
+
+
+def _describe_asset(core: CoalitionCore, asset: str, location: str = "") -> RecordedSource | None:
+    core.coalitions.require_coalitions_available([asset])
+    partitions: set[str] = set()
+    for coalition in core.coalitions.list_active_cores():
+        if is_asset_governed(coalition, asset):
+            heads = list_effective_heads(coalition, asset, None, get_default_environment(core))
+            partitions.update(head.partition for head in heads)
+    if not partitions:
+        return None
+    return RecordedSource(format_local_asset_name(core, asset), sorted(partitions), location)

@@ -1,0 +1,149 @@
+"""Reads a table in PostgreSQL, DuckDB, or Snowflake as the source of an export, in one read-only transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import cached_property
+from typing import Any
+
+from comity.node.client import CodedReason
+from comity.node.client.stored_data_schemas import WriteEvidence
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter
+from comity.steps.engines.contents import measure_partition_as
+from comity.steps.engines.postgresql_snapshots import fetch_table_identity
+from comity.steps.engines.reading import is_table_media_type
+from comity.steps.engines.step_written_tables import is_view
+from comity.steps.engines.table import Table
+from comity.steps.export.database_urls import get_duckdb_path, open_engine
+from comity.steps.export.source import Source, SourceIdentity
+from comity.steps.lifecycle.errors import ReadRefused
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.project_stores.stored_content import ProjectStoreInput
+from comity.steps.python_api.location_base import AssetLocation
+from comity.steps.storage.duckdb.storage import LoadedTable
+from comity.steps.storage.duckdb.store import DuckDB
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion, StoredVersion
+from comity.steps.tables.arrow import convert_to_arrow, pa
+
+
+class DatabaseSource(Source):
+    """A table or view. If it has a record, every row must belong to a recorded partition."""
+
+    def __init__(self, url: str, table: str) -> None:
+        self._table = Table(table, "unused")
+        self._url = url
+        self._identity = 0
+        self._duckdb_path = get_duckdb_path(url)
+        self._stack = ExitStack()
+        self._is_view = False
+        self._partition_column = ""
+        self._hashed: dict[str, tuple[PartitionFilter, str, MeasuredVersion]] = {}
+        self._stored_tables: list[Any] = []
+
+    @contextmanager
+    def _connect(self) -> Generator[ConnectedTable]:
+        with open_engine(self._url) as engine:
+            yield ConnectedTable(engine, self._table.split_name(engine.resolve_unquoted_name), self._table)
+
+    def identify(self) -> SourceIdentity:
+        with self._connect() as target:
+            if (dataset := target.get_dataset()) is None:
+                raise FileMissingError(f"Cannot find {target}. Check --table, and the login's privileges.")
+            self._is_view = is_view(target)
+        return SourceIdentity(f"{dataset.namespace}, table {dataset.name}", [dataset])
+
+    @contextmanager
+    def open_snapshot(self) -> Generator[None]:
+        try:
+            yield
+        finally:
+            # Nothing was written, so a lost connection no longer matters.
+            with suppress(Exception):
+                self._stack.close()
+
+    @cached_property
+    def _target(self) -> ConnectedTable:
+        """The table, in a transaction that starts only now, so that nothing is locked during a wait for a permit."""
+        target = self._stack.enter_context(self._connect())
+        engine = target.engine
+        with self._translate_errors(target):
+            self._stack.enter_context(engine.open_transaction(writes=False))
+            if engine.dialect == "postgresql":
+                # A commit would make the server compute all unread rows of an abandoned cursor.
+                self._stack.callback(engine.connection.rollback)
+                self._identity = fetch_table_identity(target)
+        return target
+
+    def _translate_errors(self, target: ConnectedTable) -> AbstractContextManager[None]:
+        return target.engine.translate_errors(f"Cannot read {target}", hide_values=True)
+
+    def to_input_asset(self, lifecycle: StepLifecycle, location: AssetLocation) -> InputAsset[Any]:
+        name = location.name
+        media_type = lifecycle.fetch_recorded_media_type(name, location.asset.partition)
+        if self._duckdb_path is not None and not is_table_media_type(media_type):
+            return DuckDB(self._duckdb_path).get_input_asset(name, location.asset.slot.path)
+
+        def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
+            if not media_type:
+                return UNBOUND, None
+            with self._translate_errors(self._target):
+                for partition_filter in self._target.list_partition_filters(
+                    partition, self._partition_column
+                ):
+                    measured = measure_partition_as(self._target, partition_filter, media_type)
+                    self._hashed[partition] = partition_filter, media_type, measured
+                    if partition_filter and lifecycle.compare_with_record(name, partition, measured).admitted:
+                        (self._partition_column,) = partition_filter
+                        break
+            return self._hashed[partition][2], None
+
+        return ProjectStoreInput(name, measure_partition, partners=location.is_partner_asset)
+
+    def describe_writes(self, asset: str) -> WriteEvidence:
+        # The node knows a view's sources from its record.
+        return WriteEvidence({asset: []} if self._is_view else {})
+
+    def accept_version(self, version: StoredVersion[Any]) -> None:
+        if isinstance(version.content, LoadedTable):
+            self._stored_tables.append(convert_to_arrow(version.content.to_typed_table()))
+
+    def _open_reader(self) -> Any:
+        if self._stored_tables:
+            return pa.concat_tables(self._stored_tables).to_reader()
+        target = self._target
+        with self._translate_errors(target):
+            self._require_only_recorded_rows()
+            reader = target.engine.open_row_reader(target.sql)
+        return pa.RecordBatchReader.from_batches(reader.schema, self._iter_batches(reader))
+
+    def _require_only_recorded_rows(self) -> None:
+        filters = [partition_filter for partition_filter, _, _ in self._hashed.values()]
+        target = self._target
+        is_partitioned = bool(filters) and all(filters)
+        if is_partitioned and target.engine.has_rows(target.build_other_rows_subquery(filters, target.sql)):
+            raise _build_changed_error(f"{target} has rows that belong to no recorded partition")
+
+    def _require_same_table(self) -> None:
+        if self._identity and fetch_table_identity(self._target) != self._identity:
+            raise _build_changed_error(f"{self._target} was replaced while it was being read")
+
+    def _iter_batches(self, reader: Any) -> Iterator[Any]:
+        target = self._target
+        with self._translate_errors(target):
+            for batch in reader:
+                self._require_same_table()
+                yield batch
+            self._require_same_table()
+            if target.engine.has_snapshots:
+                return
+            self._require_only_recorded_rows()
+            for partition_filter, media_type, measured in self._hashed.values():
+                if measure_partition_as(target, partition_filter, media_type).digest != measured.digest:
+                    raise _build_changed_error(f"{target} changed while it was being read")
+
+
+def _build_changed_error(problem: str) -> ReadRefused:
+    text = f"The source was rejected, because {problem}."
+    return ReadRefused(text, [CodedReason("content_changed", message=text)])

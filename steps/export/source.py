@@ -1,0 +1,184 @@
+"""Defines the interface of an export's source, finds its record, and presents it to `comity.step` as an input."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Final
+
+from comity.node.client import CodedReason, NodeClient
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.source_schemas import RecordedSource, SourceLookupRequest
+from comity.node.client.step_schemas import DatasetLocation
+from comity.node.client.stored_data_schemas import WriteEvidence
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import quote_asset_for_shell
+from comity.steps.lifecycle.errors import ReadRefused
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.python_api.assets import Asset
+from comity.steps.python_api.location_base import AssetLocation
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.interfaces import StoredVersion
+from comity.steps.tables.arrow import Table, pa
+from comity.steps.tables.batches import read_next_batch
+from comity.steps.tables.data_frames import RequestedTableType
+
+SAMPLE_ROWS: Final = 100_000
+SAMPLE_BYTES: Final = 32 * 1_048_576
+"""The limits on the first rows of a recorded source, which are searched for copies of its classified columns."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceIdentity:
+    """Where a source is, without credentials, and the asset partition that its sidecar names, if it has one."""
+
+    display: str
+    datasets: list[DatasetLocation]
+    sidecar_asset: str = ""
+    sidecar_partition: str = ""
+    is_file: bool = False
+
+
+class Source(ABC):
+    """A table or file to export. Its rows can be read once, after any comparison with a record."""
+
+    _reader: Any = None
+
+    @abstractmethod
+    def identify(self) -> SourceIdentity:
+        """Check that the source exists, without reading its rows."""
+
+    @abstractmethod
+    def open_snapshot(self) -> AbstractContextManager[None]:
+        """Return the context in which the other methods see the same rows."""
+
+    @abstractmethod
+    def to_input_asset(self, lifecycle: StepLifecycle, location: AssetLocation) -> InputAsset[Any]:
+        """Return the source as an input that is hashed in the way that its record specifies."""
+
+    @abstractmethod
+    def accept_version(self, version: StoredVersion[Any]) -> None:
+        """Take note of a partition that matches its record."""
+
+    def describe_writes(self, asset: str) -> WriteEvidence:
+        """Return what the node must know to decide whether the record of `asset` still describes the source."""
+        del asset
+        return WriteEvidence()
+
+    @abstractmethod
+    def _open_reader(self) -> Any: ...
+
+    def get_reader(self) -> Any:
+        """Return an Arrow batch reader over all rows."""
+        if self._reader is None:
+            self._reader = self._open_reader()
+        return self._reader
+
+    def peek_rows(self) -> Table:
+        """Return the first rows, which the reader will still yield."""
+        reader = self.get_reader()
+        remaining = iter(reader)
+        first: list[Any] = []
+        rows = 0
+        size = 0
+        while (
+            rows < SAMPLE_ROWS and size < SAMPLE_BYTES and (batch := read_next_batch(remaining)) is not None
+        ):
+            first.append(batch)
+            rows += batch.num_rows
+            size += batch.nbytes
+        self._reader = pa.RecordBatchReader.from_batches(reader.schema, chain(first, remaining))
+        return pa.Table.from_batches(first, reader.schema).slice(0, SAMPLE_ROWS)
+
+
+class SourceLocation(AssetLocation):
+    """One recorded partition of a source. `Step.read` verifies all partitions, but returns only the first rows."""
+
+    def __init__(self, asset: Asset, source: Source) -> None:
+        super().__init__(asset)
+        self._source = source
+
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+        del loads
+        return self._source.to_input_asset(lifecycle, self)
+
+    def parse_version(self, version: StoredVersion[Any]) -> object:
+        self._source.accept_version(version)
+        return pa.table({})
+
+    def convert_tables(self, tables: Sequence[Any], requested: RequestedTableType) -> object:
+        del tables, requested
+        return self._source.peek_rows()
+
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        raise NotImplementedError
+
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        raise NotImplementedError
+
+    def discard_output(self) -> None:
+        """Do nothing, because a source is never an output."""
+
+
+def find_source_record(
+    client: NodeClient, identity: SourceIdentity, source_asset: str, *, is_unrecorded: bool
+) -> tuple[list[Asset], bool]:
+    """Return the recorded partitions that a source must match, and whether a possible record was ignored.
+
+    Raises:
+        `ReadRefused`: if the source may have a record, and the user must say which.
+        `ConfigError`: if `source_asset` has no record, or the source is known to contain another asset.
+        `NodeError`: if the request fails.
+    """
+    names = [name for name in (source_asset, identity.sidecar_asset) if name]
+    response = client.find_recorded_sources(SourceLookupRequest(identity.datasets, names))
+    named = dict(zip(names, response.named, strict=True))
+    candidates = {match.asset: match for match in response.exact}
+    if match := named.get(identity.sidecar_asset):
+        candidates[match.asset] = match
+    if source_asset:
+        match = named[source_asset]
+        if match is None:
+            raise ConfigError(f"{source_asset} has no record on this node. Check the name in --source-asset.")
+        if candidates and match.asset not in candidates:
+            raise ConfigError(
+                f"{identity.display} was recorded as {format_truncated_list(list(candidates))}, not as"
+                f" {source_asset}. Correct or remove --source-asset."
+            )
+        candidates = {match.asset: match}
+    if len(candidates) == 1:
+        return _list_partitions(next(iter(candidates.values())), identity), False
+    if candidates:
+        problem = f"Several assets were recorded in this location: {format_truncated_list(list(candidates))}."
+        raise _build_ambiguity_error(identity, f"{problem} Pass the current one as --source-asset.")
+    if is_unrecorded or not (response.similar or identity.sidecar_asset):
+        return [], bool(response.similar or identity.sidecar_asset)
+    if not response.similar:
+        problem = f"Its sidecar is for {identity.sidecar_asset}, which has no record on this node."
+        raise _build_ambiguity_error(identity, f"{problem} To ignore the sidecar, add `--unrecorded`.")
+    match = response.similar[0]
+    raise _build_ambiguity_error(
+        identity,
+        f"{match.asset} was recorded in a similar location ({match.location}). If this is the same data, add"
+        f" `--source-asset {quote_asset_for_shell(match.asset)}`. Otherwise, add `--unrecorded`.",
+    )
+
+
+def _list_partitions(match: RecordedSource, identity: SourceIdentity) -> list[Asset]:
+    if not identity.is_file or len(match.partitions) == 1:
+        return [Asset(match.asset, partition=key) for key in match.partitions]
+    if not identity.sidecar_asset:
+        raise ConfigError(
+            f"{match.asset} has several partitions, and {identity.display} has no sidecar that says which one"
+            " it contains. Combine the partitions in an asset of their own, and export that asset."
+        )
+    return [Asset(match.asset, partition=identity.sidecar_partition)]
+
+
+def _build_ambiguity_error(identity: SourceIdentity, advice: str) -> ReadRefused:
+    text = f"Cannot tell whether {identity.display} has a record. {advice}"
+    return ReadRefused(text, [CodedReason("source_ambiguous", message=text)])

@@ -1,0 +1,124 @@
+"""Stages an export or a filter list in a temporary directory, and refuses permits that the command can't use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from comity.node.client import CodedReason
+from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms
+from comity.node.client.step_schemas import PermittedOutput
+from comity.protocol.serialization.name_escaping import quote_asset_for_shell
+from comity.steps.enforcement.export_checks import format_column_names
+from comity.steps.lifecycle.errors import WriteRefused
+from comity.steps.lifecycle.exports import report_table_columns
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.python_api.assets import Asset
+from comity.steps.python_api.locations import StoreLocation
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStorage
+from comity.steps.storage.files.storage import FilesStorage
+from comity.steps.storage.interfaces import AssetPartition
+from comity.steps.tables.formats import FileFormat
+from comity.steps.tables.table_inspection import find_column_names
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _TemporaryStorage(NamedTableStorage):
+    def get_dataset_location(self, slot: AssetPartition) -> None:
+        """Return nothing, because the file is deleted when the command exits."""
+        del slot
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _TemporaryStore(NamedFileStore):
+    @property
+    def primary_storage(self) -> FilesStorage:
+        asset_folder = AssetFolder(Path(self.base), shared=False, versions=0)
+        return _TemporaryStorage(asset_folder, self.file_format, name=self.name)
+
+
+class StagedLocation(StoreLocation):
+    """A file in a temporary directory, which is written only as a recorded production version."""
+
+    def __init__(self, asset: Asset, folder: Path, file_format: FileFormat) -> None:
+        store = _TemporaryStore(folder, name=f"table.{file_format}", format=file_format, versions=0)
+        super().__init__(asset, store)
+        self.file = store.file
+        self.digest = ""
+
+    def require_writable(self, lifecycle: StepLifecycle) -> None:
+        response = lifecycle.response
+        if response.in_audit_mode:
+            command = f"comity audit-mode stop {quote_asset_for_shell(self.asset.name)}"
+            raise self._refuse(
+                lifecycle, f"it is in audit mode, in which nothing is enforced. Run `{command}`"
+            )
+        if not lifecycle.has_permit:
+            raise self._refuse(lifecycle, "no policy covers it. Add an entry for it, and publish the policy")
+        if response.apart or response.way != "staged":
+            mode = response.apart or f"the execution mode {response.way}"
+            raise self._refuse(
+                lifecycle, f"the step runs in {mode}, whose results must stay out of production"
+            )
+        super().require_writable(lifecycle)
+
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        version = super().commit(lifecycle)
+        if version is None or version.measured is None or version.state != "promoted":
+            raise self._refuse(lifecycle, "its result was not recorded as a production version")
+        self.digest = version.measured.digest
+        return version
+
+    def _refuse(self, lifecycle: StepLifecycle, reason: str) -> WriteRefused:
+        text = f"`comity export` cannot write {self.asset.name}, because {reason}."
+        return WriteRefused(text, [CodedReason("export_not_sendable", message=text)], lifecycle.response)
+
+
+class ExportLocation(StagedLocation):
+    """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result."""
+
+    def require_writable(self, lifecycle: StepLifecycle) -> None:
+        super().require_writable(lifecycle)
+        if lifecycle.should_seal(self.name):
+            raise self._refuse(
+                lifecycle, "its policy requires it to be sealed, and the file is sent unencrypted"
+            )
+        if lifecycle.response.salted:
+            raise self._refuse(
+                lifecycle,
+                "its policy requires an approval of each result (`each_version`), and the file is sent as soon as"
+                " it is recorded. Require an approval of the step instead",
+            )
+
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        permitted = lifecycle.require_permitted_output(self.name, "")
+        if permitted.export is not None and permitted.export.kind == "listed":
+            super().write(lifecycle, table)
+            return
+        terms = permitted.export or ExportTerms("open")
+        if terms.kind == "any":
+            raise self._refuse(
+                lifecycle, 'its entry has keep = ["*"]. List the columns that may be sent instead'
+            )
+        names = find_column_names(table) or []
+        unlisted = replace(permitted, columns=[], export=replace(terms, kind="unlisted"))
+        report_table_columns(unlisted, table, lambda value: value, lifecycle.exports.report_columns)
+        raise _build_first_run_error(lifecycle, self.asset.name, permitted, names)
+
+
+def _build_first_run_error(
+    lifecycle: StepLifecycle, name: str, permitted: PermittedOutput, columns: list[str]
+) -> WriteRefused:
+    review = permitted.export.review if permitted.export is not None else REVIEW_COMMAND
+    where = "on the node's machine, in" if lifecycle.client.is_worker else "in"
+    text = (
+        f"{name} has no allowlist yet. Its source has the columns {format_column_names(columns)}. To choose"
+        f" which ones may be sent, run `{review}` {where} the directory that contains comity/policy.toml."
+        " Then run this command again."
+    )
+    if permitted.export is None:
+        text += ' If its entry has data_class = "internal", change that to "outgoing" and publish the policy first.'
+    cause = CodedReason("export_unlisted", {"asset": permitted.asset}, message=text)
+    return WriteRefused(text, [cause], lifecycle.response)
