@@ -81,6 +81,8 @@ columns.
 """
 _MISSING_IDS_KEY: Final = b"comity: missing values of a CSV file"
 """The metadata key that lists, for each column of raw cells, the `MISSING_MARKERS` that can't be a person's ID."""
+STREAMED_CELLS_METADATA: Final = {_RAW_CELLS_KEY: b"[]"}
+"""The metadata of raw cells that are read in batches. Later quotes are unknown, so no marker is a person's ID."""
 PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
 _JOIN_ROWS: Final = 65_536
@@ -358,11 +360,12 @@ def serialize_table_to_csv(table: Any) -> bytes:
     names = [str(name) for name in table.column_names]
     if _RAW_CELLS_KEY in (table.schema.metadata or {}):
         # These strings are raw CSV cells that may represent numbers, so quote only the columns that were quoted
-        # originally.
+        # originally. Quotes also distinguish an empty string from null.
         quoted_names = get_quoted_columns(table)
+        columns = [column.cast(pa.large_string()) for column in table.columns]
         cells = [
-            quote_cells(texts, is_quoted=pc.and_(has_value(texts), name in quoted_names))
-            for name, texts in zip(names, table.columns, strict=True)
+            quote_cells(texts, is_quoted=has_value(texts) if name in quoted_names else pc.equal(texts, ""))
+            for name, texts in zip(names, columns, strict=True)
         ]
         return join_into_csv(list(map(quote_if_needed, names)), cells)
     frame = convert_to_pandas(table.replace_schema_metadata(None))
@@ -485,7 +488,9 @@ def get_id_column(table: Any, name: str) -> Any:
     """Return a table's column of IDs. If it has the raw cells of a CSV file, markers such as `NA` become null."""
     column = table.column(name)
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
-    markers = json.loads(metadata.get(_MISSING_IDS_KEY, b"{}")).get(name)
+    markers = MISSING_MARKERS if _RAW_CELLS_KEY in metadata else None
+    if _MISSING_IDS_KEY in metadata:
+        markers = json.loads(metadata[_MISSING_IDS_KEY]).get(name)
     if not markers or column.type not in STRING_TYPES:
         return column
     return pc.if_else(pc.is_in(column, value_set=pa.array(markers)), None, column)

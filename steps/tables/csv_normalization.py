@@ -22,16 +22,16 @@ import io
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from itertools import chain, dropwhile, islice, pairwise
-from typing import Any, Final, Literal, NoReturn, TypeAlias
+from functools import cached_property, lru_cache, partial
+from itertools import chain, dropwhile, islice, pairwise, product, tee
+from typing import Any, BinaryIO, Final, Literal, NoReturn, TypeAlias
 
 import numpy as np
 
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import pa, pc, redact_errors
+from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, pluralize
 
 SAMPLE_ROWS: Final = 100
@@ -100,7 +100,7 @@ NUMBER_PATTERNS: Final = {
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
 """The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
-_CODE_PATTERN: Final = r"^\s*[0-9]+([. ][0-9]{3})+\s*$"
+_CODE: Final = re.compile(r"\s*[0-9]+([. ][0-9]{3})+\s*", re.ASCII)
 """Matches a cell such as `100.200`, which is either a code or an integer with thousands separators."""
 MISSING_VALUE_PATTERN: Final = (
     "^([-\\s.*?/\u2013\u2014\u2026]*|([A-Za-z]\\.\\s?){2,}"
@@ -133,18 +133,27 @@ def normalize_csv(data: bytes, settings: CsvSettings, *, is_offer: bool = False)
     Raises:
         `UnwritableError`: if the file is not a table or is ambiguous. The message gives the line and the fix.
     """
-    table = _detect_layout(_CsvFile(data, _detect_encoding(data, settings)), settings)
-    table = replace(table, keeps_empty_rows=not is_offer)
-    normalized = data if table.is_canonical() else _serialize_canonical_csv(table)
+    table = detect_csv_layout(partial(io.BytesIO, data), settings, keeps_empty_rows=not is_offer)
+    normalized = data if table.is_canonical else _serialize_canonical_csv(table)
     changed: list[str] = []
-    # In a comma-separated file, assume a decimal point, because numbers with a decimal comma would need quotes.
-    if table.file.separator != "," or settings.decimal:
+    if table.may_have_local_numbers(settings.decimal):
         normalized, changed = _normalize_decimal_separators(
             table, normalized, settings.decimal, checks_codes=not is_offer
         )
     if normalized is data or b'"' not in data:
         return normalized
     return _restore_quotes(table, normalized, changed)
+
+
+def detect_csv_layout(
+    open_bytes: Callable[[], BinaryIO], settings: CsvSettings, *, keeps_empty_rows: bool = True
+) -> CsvLayout:
+    """Detect a CSV file's encoding, separator, and header, without loading the file into memory.
+
+    `open_bytes` must return an independent stream at the start of the file each time it is called.
+    """
+    table = _detect_layout(_CsvFile(open_bytes, _detect_encoding(open_bytes, settings)), settings)
+    return replace(table, keeps_empty_rows=keeps_empty_rows)
 
 
 def convert_to_utf8_with_commas(data: bytes) -> bytes:
@@ -156,7 +165,8 @@ def convert_to_utf8_with_commas(data: bytes) -> bytes:
     Raises:
         `FileFormatError`: if the file's columns can't be determined.
     """
-    file = _CsvFile(data, _detect_encoding(data, CsvSettings()))
+    open_bytes = partial(io.BytesIO, data)
+    file = _CsvFile(open_bytes, _detect_encoding(open_bytes, CsvSettings()))
     try:
         table = _detect_layout(file, CsvSettings())
     except FileFormatError as exc:
@@ -181,30 +191,34 @@ class _CsvFile:
     Attributes:
         padded: whether spaces surround the separators.
         is_strict: whether an unclosed quote, or text after a closing quote, is an error.
+        keeps_quotes: whether quoted cells are read with their quotes, which is achieved by tripling each quote.
     """
 
-    data: bytes
+    open_bytes: Callable[[], BinaryIO]
     encoding: str
     separator: str = ","
     padded: bool = False
     is_strict: bool = True
-
-    def with_verbatim_quotes(self) -> _CsvFile:
-        """Return a copy whose quoted cells are read with their quotes, which is achieved by tripling each quote."""
-        return replace(self, data=self.open_text().read().replace('"', '"""').encode(), encoding=_UTF8)
+    keeps_quotes: bool = False
 
     def open_text(self) -> io.TextIOWrapper:
         """Return a text stream over the file that preserves its line endings."""
-        return io.TextIOWrapper(io.BytesIO(self.data), self.encoding, errors="replace", newline="")
+        return io.TextIOWrapper(self.open_bytes(), self.encoding, errors="replace", newline="")
 
-    def iter_rows(self, above: int, *, keeps_empty_cells: bool = False) -> Iterator[tuple[int, Row]]:
+    def iter_rows(
+        self, above: int, lines: Iterable[str] | None = None, *, keeps_empty_cells: bool = False
+    ) -> Iterator[tuple[int, Row]]:
         """Yield `(line_number, row)` for each row, skipping the first `above` lines.
 
         A line with no values, such as a horizontal rule, is yielded as an empty row. With `keeps_empty_cells`, a line
-        of separators is yielded with its cells.
+        of separators is yielded with its cells. A caller that has already skipped the first lines passes the rest as
+        `lines`.
         """
         is_pipe_separated = self.separator == "|"
-        lines = islice(self.open_text(), above, None)
+        if lines is None:
+            lines = islice(self.open_text(), above, None)
+        if self.keeps_quotes:
+            lines = (text.replace('"', '"""') for text in lines)
         reader = csv.reader(
             lines, delimiter=self.separator, skipinitialspace=self.padded, strict=self.is_strict
         )
@@ -238,8 +252,8 @@ class _CsvFile:
         return list(islice((numbered for numbered in self.iter_rows(above) if numbered[1]), SAMPLE_ROWS))
 
 
-@dataclass(frozen=True, slots=True)
-class _CsvLayout:
+@dataclass(frozen=True)
+class CsvLayout:
     """A CSV file together with its detected header and layout.
 
     Attributes:
@@ -259,6 +273,16 @@ class _CsvLayout:
     has_note_like_rows: bool
     keeps_empty_rows: bool = False
 
+    @property
+    def column_names(self) -> list[str]:
+        """The names of the used columns. An unnamed first column gets the name that pandas would give it."""
+        return [self.names[position].strip() or "Unnamed: 0" for position in self.used_columns]
+
+    def may_have_local_numbers(self, decimal: str) -> bool:
+        """Check whether numbers may have a decimal comma or thousands separators, given the `decimal` setting."""
+        # In a comma-separated file, assume a decimal point, because numbers with a decimal comma would need quotes.
+        return self.file.separator != "," or bool(decimal)
+
     def has_canonical_header(self) -> bool:
         """Check whether the file is comma-separated UTF-8, and its first row contains the exact column names."""
         return (
@@ -267,6 +291,7 @@ class _CsvLayout:
             and all(name == name.strip() for name in self.names)
         )
 
+    @cached_property
     def is_canonical(self) -> bool:
         """Check whether the file is already clean, comma-separated UTF-8 with the header in its first row.
 
@@ -283,18 +308,20 @@ class _CsvLayout:
             last_row = row
         return width == 1 or any(map(str.strip, last_row))
 
-    def iter_data_rows(self) -> Iterator[tuple[int, Row]]:
+    def iter_data_rows(self, above: int = 0, lines: Iterable[str] | None = None) -> Iterator[tuple[int, Row]]:
         """Yield `(line_number, row)` for each data row after the header, with only the cells of the used columns.
+
+        To continue after a data row, pass the number of lines up to its end as `above`, and the rest as `lines`.
 
         Raises:
             `UnwritableError`: if a row doesn't match the header, or is a footnote.
         """
         last, uses_all_columns = self.used_columns[-1], len(self.used_columns) == len(self.names)
-        rows_to_skip, is_below_gap = 1 + self.has_units_row, False
+        above = max(above, self.lines_above_header)
+        rows_to_skip = 1 + self.has_units_row if above == self.lines_above_header else 0
+        is_below_gap = False
         empty_rows: list[tuple[int, Row]] = []
-        for line, row in self.file.iter_rows(
-            self.lines_above_header, keeps_empty_cells=self.keeps_empty_rows
-        ):
+        for line, row in self.file.iter_rows(above, lines, keeps_empty_cells=self.keeps_empty_rows):
             if not any(map(str.strip, row)) and (last or row != [""]):
                 if len(row) > last and not rows_to_skip:
                     empty_rows.append((line, [row[position] for position in self.used_columns]))
@@ -314,17 +341,30 @@ class _CsvLayout:
                 yield line, [row[position] for position in self.used_columns]
             is_below_gap = False
 
+    def iter_rows_with_quotes(
+        self, above: int = 0, lines: Iterable[str] | None = None
+    ) -> Iterator[tuple[int, Row, Row]]:
+        """Yield the items of `iter_data_rows`, each with a third element: the row's cells including their quotes."""
+        above = max(above, self.lines_above_header)
+        first, second = (None, None) if lines is None else tee(lines)
+        verbatim_rows = replace(self.file, keeps_quotes=True).iter_rows(above, second, keeps_empty_cells=True)
+        for line, row in self.iter_data_rows(above, first):
+            cells = next(cells for start, cells in verbatim_rows if start == line)
+            yield line, row, [cells[position] for position in self.used_columns]
+
     def _is_footnote(self, row: Row, *, is_below_gap: bool = False) -> bool:
         """Check whether a CSV row is a footnote below the table.
 
         A footnote has text only in the first column, and meets one of these conditions:
 
-        - It follows a blank line.
+        - It follows a blank line, or a row of empty cells in a file that isn't canonical.
         - It starts with a marker such as `*` or `Source: `, and the table's data rows don't start that way.
         """
         if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
             return False
-        return is_below_gap or (not self.has_note_like_rows and _FOOTNOTE_START.match(row[0]) is not None)
+        if is_below_gap and not self.is_canonical:
+            return True
+        return not self.has_note_like_rows and _FOOTNOTE_START.match(row[0]) is not None
 
     def _raise_row_error(self, line: int, row: Row) -> NoReturn:
         cells = len(row) if len(row) != len(self.names) else len(list(filter(str.strip, row)))
@@ -341,7 +381,8 @@ class _CsvLayout:
         )
 
 
-def _detect_encoding(data: bytes, settings: CsvSettings) -> str:
+def _detect_encoding(open_bytes: Callable[[], BinaryIO], settings: CsvSettings) -> str:
+    data = open_bytes().read(len(codecs.BOM_UTF8) + _PREFIX_LENGTH)
     prefix = data.removeprefix(codecs.BOM_UTF8)[:_PREFIX_LENGTH].lstrip().lower()
     for start, (kind, advice) in _OTHER_FORMATS.items():
         if prefix.startswith(start):
@@ -362,11 +403,11 @@ def _detect_encoding(data: bytes, settings: CsvSettings) -> str:
             replace(settings, encoding=likely),
         )
     encoding = bom_encoding or settings.encoding or _UTF8
-    if _is_binary(data, encoding):
+    if _is_binary(open_bytes, encoding):
         raise FileFormatError("The file contains binary data, not CSV.", _EXPORT)
     if codecs.lookup(encoding).name in ("utf-8", _UTF8):
         return _UTF8
-    if not bom_encoding and not data.isascii() and _can_decode(data, _UTF8):
+    if not bom_encoding and not _can_decode(open_bytes, "ascii") and _can_decode(open_bytes, _UTF8):
         raise FileFormatError(
             f"The CSV file is encoded as UTF-8, not {encoding}.",
             "Remove the `encoding` setting.",
@@ -376,42 +417,49 @@ def _detect_encoding(data: bytes, settings: CsvSettings) -> str:
     return encoding
 
 
-def _is_binary(data: bytes, encoding: str) -> bool:
+def _is_binary(open_bytes: Callable[[], BinaryIO], encoding: str) -> bool:
     """Check whether a file is binary, meaning that it isn't valid UTF-8 and its first line has a NUL character."""
-    first_line = _CsvFile(data, encoding).open_text().readline(_DECODE_BLOCK_BYTES)
-    return "\0" in first_line and not _can_decode(data, _UTF8)
+    first_line = _CsvFile(open_bytes, encoding).open_text().readline(_DECODE_BLOCK_BYTES)
+    return "\0" in first_line and not _can_decode(open_bytes, _UTF8)
 
 
-def _can_decode(data: bytes, encoding: str) -> bool:
+def _iter_blocks(open_bytes: Callable[[], BinaryIO]) -> Iterator[bytes]:
+    return iter(partial(open_bytes().read, _DECODE_BLOCK_BYTES), b"")
+
+
+def _can_decode(open_bytes: Callable[[], BinaryIO], encoding: str) -> bool:
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
-        for start in range(0, len(data), _DECODE_BLOCK_BYTES):
-            decoder.decode(data[start : start + _DECODE_BLOCK_BYTES])
+        for block in _iter_blocks(open_bytes):
+            decoder.decode(block)
         decoder.decode(b"", final=True)
     except UnicodeDecodeError:
         return False
     return True
 
 
-def _require_lines_within_limit(data: bytes) -> None:
+def _require_lines_within_limit(open_bytes: Callable[[], BinaryIO]) -> None:
     """Reject a file with a line that exceeds `ROW_BYTES_MAX`, before any time is spent on parsing it."""
-    start = 0
-    while (end := start + csv_cells.ROW_BYTES_MAX) < len(data):
-        line_break = max(data.rfind(b"\n", start, end + 1), data.rfind(b"\r", start, end + 1))
-        if line_break < 0:
-            line = data.count(b"\n", 0, start) + 1
+    length = 0
+    for number, block in enumerate(_iter_blocks(open_bytes)):
+        text = block.replace(b"\r", b"\n")
+        first_break = text.find(b"\n")
+        length += len(text) if first_break < 0 else first_break
+        if length > csv_cells.ROW_BYTES_MAX:
+            line = 1 + sum(earlier.count(b"\n") for earlier in islice(_iter_blocks(open_bytes), number))
             raise csv_cells.build_long_row_error(f"Line {line}")
-        start = line_break + 1
+        if first_break >= 0:
+            length = len(text) - 1 - text.rfind(b"\n")
 
 
-def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
-    _require_lines_within_limit(file.data)
+def _detect_layout(file: _CsvFile, settings: CsvSettings) -> CsvLayout:
+    _require_lines_within_limit(file.open_bytes)
     # Python's default field size limit is below the maximum row length. The limit is process-wide.
     csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
     preamble = _PREAMBLE.match(file.open_text().read(_PREFIX_LENGTH))
     above = settings.header - 1 if settings.header or not preamble else preamble[0].count("\n")
     file = _detect_separator(file, above, settings.separator or (preamble and preamble[1]) or "")
-    if not _can_decode(file.data, file.encoding):
+    if not _can_decode(file.open_bytes, file.encoding):
         _raise_decode_error(file, settings)
     rows = file.sample_rows(above)
     if not rows:
@@ -446,7 +494,7 @@ def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
         position for position, name in enumerate(names) if name.strip() or (not position and has_first)
     ]
     notes = any(_FOOTNOTE_START.match(row[0]) for row in below if any(map(str.strip, row[1:])))
-    return _CsvLayout(
+    return CsvLayout(
         file, line - 1, names, used_columns, has_units_row=bool(settings.units), has_note_like_rows=notes
     )
 
@@ -531,7 +579,7 @@ def _require_single_column(file: _CsvFile, above: int) -> None:
     marks = [mark for mark in _OTHER_SEPARATOR.findall(lines[0]) if _is_likely_separator(mark, lines)]
     # The header may be below a title.
     cells = [
-        row[0] for _, row in file.with_verbatim_quotes().sample_rows(above) if not row[0].startswith("#")
+        row[0] for _, row in replace(file, keeps_quotes=True).sample_rows(above) if not row[0].startswith("#")
     ]
     for mark in _SEPARATORS:
         if 2 * sum(mark in cell and not cell.startswith('"') for cell in cells) > len(cells):
@@ -575,14 +623,17 @@ def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
         (1, [_REPLACEMENT_CHAR]),
     )
     column = next(column for column, cell in enumerate(row, 1) if _REPLACEMENT_CHAR in cell)
-    text = file.open_text().read()
     encoding = file.encoding.removesuffix("-sig").upper()
     problem = (
         f"Line {line}, column {column} of the CSV file contains a character that is not valid {encoding}."
     )
     if file.encoding != _UTF8:
         raise FileFormatError(problem, "Set `encoding` to the file's encoding.", "encoding")
-    if len(text) - len(text.encode("ascii", "ignore")) > 2 * text.count(_REPLACEMENT_CHAR):
+    non_ascii = invalid = 0
+    for text in iter(partial(file.open_text().read, _DECODE_BLOCK_BYTES), ""):
+        non_ascii += len(text) - len(text.encode("ascii", "ignore"))
+        invalid += text.count(_REPLACEMENT_CHAR)
+    if non_ascii > 2 * invalid:
         raise FileFormatError(
             problem, "The file is otherwise mostly valid UTF-8, so this character is corrupted. Fix it."
         )
@@ -594,7 +645,7 @@ def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
     )
 
 
-def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
+def _serialize_canonical_csv(table: CsvLayout) -> bytes:
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
     writer = csv.writer(text, lineterminator="\n")
@@ -609,20 +660,16 @@ def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
     return sink.getvalue()
 
 
-def _find_quoted_cells(table: _CsvLayout) -> tuple[Any, bool]:
+def _find_quoted_cells(table: CsvLayout) -> tuple[Any, bool]:
     """Return a matrix that says which cells of the data rows are quoted, and whether all non-empty cells are."""
-    lines = {line for line, _ in table.iter_data_rows()}
     first_chars = io.StringIO()
-    for line, row in table.file.with_verbatim_quotes().iter_rows(
-        table.lines_above_header, keeps_empty_cells=True
-    ):
-        if line in lines:
-            first_chars.write("".join([row[position][:1] or "\n" for position in table.used_columns]))
+    for _, _, cells in table.iter_rows_with_quotes():
+        first_chars.write("".join([cell[:1] or "\n" for cell in cells]))
     chars = np.frombuffer(first_chars.getvalue().encode("ascii", "replace"), "S1")
     return (chars == b'"').reshape(-1, len(table.used_columns)), bool(np.isin(chars, (b'"', b"\n")).all())
 
 
-def _restore_quotes(table: _CsvLayout, data: bytes, numeric_columns: Sequence[str]) -> bytes:
+def _restore_quotes(table: CsvLayout, data: bytes, numeric_columns: Sequence[str]) -> bytes:
     """Quote the cells that the original file quotes, because quotes distinguish `"NA"` from `NA` and `"7"` from 7.
 
     `table` is the original file, and `data` is the same file after conversion to comma-separated UTF-8. The cells of
@@ -647,65 +694,84 @@ def _restore_quotes(table: _CsvLayout, data: bytes, numeric_columns: Sequence[st
 
 
 def _normalize_decimal_separators(
-    table: _CsvLayout, data: bytes, decimal: str, *, checks_codes: bool
+    table: CsvLayout, data: bytes, decimal: str, *, checks_codes: bool
 ) -> tuple[bytes, list[str]]:
     """Rewrite the numbers in a comma-separated CSV file to use decimal points and no thousands separators.
-
-    `decimal` is the decimal separator that the file uses. If it is empty, the separator is unknown, so this function
-    raises an error for any number that would need rewriting. With `checks_codes`, columns that may contain codes
-    are handled by `_find_quoted_codes`.
 
     Returns:
         The rewritten CSV, and the names of the columns that changed.
     """
-    names = csv_cells.read_csv_header(data)
-    before = texts = csv_cells.read_csv_strings(data, names, names)
-    changed: list[str] = []
-    for position, column in enumerate(before.columns):
-        # The first rows are enough to rule out most text columns.
-        head = column.slice(0, SAMPLE_ROWS).to_pylist()
-        if not all(_ANY_NUMBER.match(cell) or _MISSING_VALUE.match(cell) for cell in head):
-            continue
-        if not csv_cells.has_regex_match(column, f"[.,{THOUSANDS_SEPARATORS}]"):
-            continue
-        for decimal_separator in decimal or NUMBER_PATTERNS:
-            if not _is_numeric_column(column, decimal_separator):
-                continue
-            plain = pc.utf8_trim_whitespace(column)
-            number = pc.replace_substring_regex(
-                plain, f"[{THOUSANDS_SEPARATORS}{'.' if decimal_separator == ',' else ','}]", ""
-            )
-            if decimal_separator == ",":
-                number = pc.replace_substring(pc.replace_substring(number, ",", "."), UNICODE_MINUS, "-")
-                number = pc.replace_substring_regex(number, r"^([+-]?)\.", r"\10.")
-            changes = pc.and_(
-                pc.match_substring_regex(column, NUMBER_PATTERNS[decimal_separator]),
-                pc.not_equal(number, plain),
-            )
-            if (first := pc.index(changes, value=True).as_py()) < 0:
-                continue
-            if not decimal:
-                line, _ = next(islice(table.iter_data_rows(), first, None))
-                raise FileFormatError(
-                    f"The number on line {line},"
-                    f" column {table.used_columns[position] + 1} ({names[position]!r}) of the CSV"
-                    " file is ambiguous. It could contain either a decimal or a thousands separator.",
-                    'Set `decimal = ","` to read 1.234 as 1234, or `decimal = "."` to read 1,234 as 1234.',
-                    "decimal",
-                )
-            texts = texts.set_column(position, names[position], pc.if_else(changes, number, column))
-            changed.append(names[position])
-    if changed and checks_codes:
-        for name in _find_quoted_codes(table, before, changed):
-            texts = texts.set_column(names.index(name), name, before.column(name))
-            changed.remove(name)
+    names = table.column_names
+    texts = csv_cells.read_csv_strings(data, names, names)
+    changed = find_local_numbers(table, [texts], decimal, checks_codes=checks_codes)
     if changed:
         header, _ = csv_cells.read_verbatim_header(data)
+        texts = rewrite_local_numbers(texts, changed, decimal)
         data = csv_cells.join_into_csv(header, list(map(csv_cells.quote_cells, texts.columns)))
     return data, changed
 
 
-def _find_quoted_codes(table: _CsvLayout, texts: Any, numeric_names: Sequence[str]) -> list[str]:
+def find_local_numbers(
+    table: CsvLayout, batches: Iterable[Table], decimal: str, *, checks_codes: bool = True
+) -> list[str]:
+    """Return the numeric columns that have a decimal comma or thousands separators, given all of a file's cells.
+
+    `decimal` is the decimal separator that the file uses. If it is empty, the separator is unknown, so this function
+    raises an error for any number that would need rewriting. With `checks_codes`, columns that may contain codes
+    are handled by `_find_quoted_codes`.
+    """
+    names = table.column_names
+    candidates = list(product(range(len(names)), decimal or NUMBER_PATTERNS))
+    first_changes: dict[tuple[int, str], int] = {}
+    rows = 0
+    for texts in batches:
+        candidates = [(at, sign) for at, sign in candidates if _is_numeric_column(texts.column(at), sign)]
+        if not candidates:
+            break
+        for position, sign in set(candidates).difference(first_changes):
+            column = texts.column(position)
+            if csv_cells.has_regex_match(column, f"[{'.' if sign == ',' else ''},{THOUSANDS_SEPARATORS}]"):
+                first = pc.index(pc.not_equal(_rewrite_numbers(column, sign), column), value=True).as_py()
+                if first >= 0:
+                    first_changes[position, sign] = rows + first
+        rows += texts.num_rows
+    found = [candidate for candidate in candidates if candidate in first_changes]
+    if found and not decimal:
+        position, _ = found[0]
+        line, _ = next(islice(table.iter_data_rows(), first_changes[found[0]], None))
+        raise FileFormatError(
+            f"The number on line {line},"
+            f" column {table.used_columns[position] + 1} ({names[position]!r}) of the CSV"
+            " file is ambiguous. It could contain either a decimal or a thousands separator.",
+            'Set `decimal = ","` to read 1.234 as 1234, or `decimal = "."` to read 1,234 as 1234.',
+            "decimal",
+        )
+    changed = [names[position] for position, _ in found]
+    codes = _find_quoted_codes(table, changed) if checks_codes else []
+    return [name for name in changed if name not in codes]
+
+
+def rewrite_local_numbers(texts: Table, names: Iterable[str], decimal: str) -> Table:
+    """Return a table of cells in which the columns in `names` use decimal points and no thousands separators."""
+    for name in names:
+        numbers = _rewrite_numbers(texts.column(name), decimal)
+        texts = texts.set_column(texts.column_names.index(name), name, numbers)
+    return texts
+
+
+def _rewrite_numbers(column: Any, decimal: str) -> Any:
+    plain = pc.utf8_trim_whitespace(column)
+    number = pc.replace_substring_regex(
+        plain, f"[{THOUSANDS_SEPARATORS}{'.' if decimal == ',' else ','}]", ""
+    )
+    if decimal == ",":
+        number = pc.replace_substring(pc.replace_substring(number, ",", "."), UNICODE_MINUS, "-")
+        number = pc.replace_substring_regex(number, r"^([+-]?)\.", r"\10.")
+    changes = pc.and_(pc.match_substring_regex(column, NUMBER_PATTERNS[decimal]), pc.not_equal(number, plain))
+    return pc.if_else(changes, number, column)
+
+
+def _find_quoted_codes(table: CsvLayout, numeric_names: Sequence[str]) -> list[str]:
     """Return the seemingly numeric columns that stay text, because they have only quoted codes like `"100.200"`.
 
     Raises:
@@ -714,30 +780,38 @@ def _find_quoted_codes(table: _CsvLayout, texts: Any, numeric_names: Sequence[st
     """
     codes: list[str] = []
     for name in numeric_names:
-        is_value = pc.invert(pc.match_substring_regex(texts.column(name), MISSING_VALUE_PATTERN))
-        values = texts.column(name).filter(is_value)
-        is_code = pc.all(pc.match_substring_regex(values, _CODE_PATTERN)).as_py()
-        # Unlike amounts, codes all have the same number of groups.
-        if not is_code or len(pc.unique(pc.count_substring_regex(values, "[0-9]+"))) > 1:
-            continue
-        quoted, is_fully_quoted = _find_quoted_cells(table)
-        if not is_fully_quoted and quoted[is_value.to_numpy(), texts.column_names.index(name)].all():
-            codes.append(name)
-        elif len(numeric_names) > 1:
-            raise FileFormatError(
-                f"Column {name!r} of the CSV file could contain either codes or numbers with thousands separators.",
-                "Write numbers without thousands separators, or quote only the text columns.",
-            )
+        position = table.column_names.index(name)
+        group_counts: set[int] = set()
+        is_quoted = is_fully_quoted = True
+        for _, row, cells in table.iter_rows_with_quotes():
+            is_fully_quoted = is_fully_quoted and all(cell[:1] in ('"', "") for cell in cells)
+            if _MISSING_VALUE.match(row[position]):
+                continue
+            is_quoted = is_quoted and cells[position].startswith('"')
+            group_counts.add(len(re.findall("[0-9]+", row[position])))
+            # Unlike amounts, codes all have the same number of groups.
+            if not _CODE.fullmatch(row[position]) or len(group_counts) > 1:
+                break
+        else:
+            if is_quoted and not is_fully_quoted:
+                codes.append(name)
+            elif len(numeric_names) > 1:
+                raise FileFormatError(
+                    f"Column {name!r} of the CSV file could contain either codes or numbers with thousands separators.",
+                    "Write numbers without thousands separators, or quote only the text columns.",
+                )
     return codes
 
 
 def _is_numeric_column(column: Any, decimal_separator: str) -> bool:
     """Check whether every non-missing cell in a column is a number that uses the given decimal separator."""
-    numbers, missing = (
-        pc.match_substring_regex(column, pattern)
-        for pattern in (NUMBER_PATTERNS[decimal_separator], MISSING_VALUE_PATTERN)
-    )
-    return bool(pc.all(pc.or_(numbers, missing), min_count=0).as_py())
+    # The first rows are enough to rule out most text columns.
+    head = column.slice(0, SAMPLE_ROWS).drop_null().to_pylist()
+    if not all(_ANY_NUMBER.match(cell) or _MISSING_VALUE.match(cell) for cell in head):
+        return False
+    others = column.filter(pc.invert(pc.ascii_is_decimal(column)))
+    pattern = f"{NUMBER_PATTERNS[decimal_separator]}|{MISSING_VALUE_PATTERN}"
+    return not len(others) or bool(pc.all(pc.match_substring_regex(others, pattern)).as_py())
 
 
 def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:

@@ -43,6 +43,7 @@ READERS = {
     "steps/tables/parquet_reader.py": "the reader",
     "steps/tables/csv_cells.py": "the reader",
     "steps/tables/csv_normalization.py": "the reader",
+    "steps/tables/csv_reader.py": "the reader",
     "steps/share_checks/uploaded_tables.py": "the node checks raw dictionary pages, and passes no value on",
     "steps/share_checks/file_metadata.py": "decodes only the footer's copy of the Arrow schema",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
