@@ -1,4 +1,4 @@
-"""Snowflake adapter, which maps Snowflake's types, detects its policies, uploads masked values, and hashes tables.
+"""Snowflake adapter, which maps types, detects policies, uploads masked values, and hashes and streams tables.
 
 It uses `snowflake.connector` and is tested against fakesnow. Snowflake's query history shows both statement text and
 bound values, so masking must not put data in either. Instead, Snowflake assigns a number to each distinct value of a
@@ -14,14 +14,17 @@ import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.engine_base import (
+    DECIMAL_DIGITS_MAX,
     HAS_ROW_SECURITY,
     IS_VIEW,
+    NUMBERS_AS_TEXT,
     PSEUDONYM_PATTERN,
     ColumnFunction,
     ComputedColumn,
@@ -57,6 +60,17 @@ _TYPE_INFO: Final[dict[str, tuple[TypeFamily, str, str]]] = {
 
 The template converts a value to text that doesn't depend on any format setting or collation.
 """
+_DECFLOAT: Final = "number(38,None)"
+_EXACT_VALUE_SQL: Final = {
+    "timestamp_ntz": "to_char({0}, 'YYYY-MM-DD HH24:MI:SS.FF9')",
+    "timestamp_tz": "to_char({0}, 'YYYY-MM-DD HH24:MI:SS.FF9TZH:TZM')",
+    "timestamp_ltz": "to_char(convert_timezone('UTC', {0}), 'YYYY-MM-DD HH24:MI:SS.FF9TZH:TZM')",
+    "time": "'1970-01-01 ' || to_char({0}, 'HH24:MI:SS.FF9')",
+    re.escape(_DECFLOAT): "cast({0} as text)",
+    r"(object|array|map)\(": "cast({0} as variant)",
+    "": "{0}",
+}
+"""The SQL that reads a value, by its type's prefix. The driver would drop nanoseconds and round a `DECFLOAT`."""
 _NO_ACTIVE_WAREHOUSE: Final = "57P03"
 """The SQLSTATE for a session without an active warehouse, which is a configuration error and is not retried.
 
@@ -184,19 +198,55 @@ class SnowflakeEngine(GenericDbApiEngine):
         return [(digest, int(count)) for digest, count in groups]
 
     def open_row_reader(self, rows: str) -> Any:
+        from comity.steps.tables.arrow import pa
         from comity.steps.tables.duckdb_types import with_type_markers
 
-        table = super().open_row_reader(rows).read_all()
-        markers: dict[str, list[str]] = {}
-        for position, (name, kind) in enumerate(self.get_column_types(rows).items()):
-            if digits := re.fullmatch(r"number\((\d+),([1-9]\d*)\)", kind):
-                decimals = _to_arrow_array(table.column(position).to_pylist(), digits[0])
-                table = table.set_column(position, name, decimals)
-            elif self.get_type_family(kind) == "nested":
-                # The driver returns these values as JSON text.
-                markers[name.lower()] = ["JSON"]
-        table = table.rename_columns([name.lower() for name in table.column_names])
-        return with_type_markers(table, markers).to_reader()
+        types = self.get_column_types(rows)
+        aggregates = (_build_profile_sql(self.quote_identifier(name), kind) for name, kind in types.items())
+        aliased = (f"{sql} as p{number}" for number, sql in enumerate(chain.from_iterable(aggregates)))
+        # Every query draws a different random sample, so profile the rows that the sample is drawn from.
+        population = re.sub(r" order by random\(\) limit \d+\)$", ")", rows)
+        (profiles,) = self.run(f"select {', '.join(aliased)} from {population} comity_rows")
+        fields: list[Any] = []
+        cells: list[str] = []
+        for position, (name, kind) in enumerate(types.items()):
+            column = self.quote_identifier(name)
+            arrow_type = self._choose_arrow_type(
+                rows, column, kind, profiles[3 * position : 3 * position + 3]
+            )
+            metadata = NUMBERS_AS_TEXT if kind == _DECFLOAT else None
+            fields.append(pa.field(name.lower(), arrow_type, metadata=metadata))
+            template = next(sql for pattern, sql in _EXACT_VALUE_SQL.items() if re.match(pattern, kind))
+            cells.append(template.format(column))
+        nested = [name.lower() for name, kind in types.items() if self.get_type_family(kind) == "nested"]
+        schema = with_type_markers(
+            pa.schema(fields).empty_table(), {name: ["JSON"] for name in nested}
+        ).schema
+        batches = self.iter_row_batches(f"select {', '.join(cells)} from {rows} comity_rows")
+        converted = (_convert_rows(batch, schema) for batch in batches)
+        return pa.RecordBatchReader.from_batches(schema, chain.from_iterable(converted))
+
+    def _choose_arrow_type(self, rows: str, column: str, kind: str, profile: Sequence[Any]) -> Any:
+        """Return the Arrow type that represents every value of a column, given the results of `_build_profile_sql`."""
+        from comity.steps.tables.arrow import pa
+
+        is_wide, is_distant, zoned_value = profile
+        family = self.get_type_family(kind)
+        unit = "ns" if is_wide else "us"
+        if family == "nested" or kind == _DECFLOAT or (is_wide and is_distant):
+            return pa.string()
+        if kind.startswith("timestamp"):
+            zone = pa.scalar(zoned_value).type.tz if zoned_value else "UTC"
+            return pa.timestamp(unit, zone if family == "zoned" else None)
+        if kind.startswith("time"):
+            return pa.time64(unit)
+        if (empty := _to_arrow_array([], kind)) is not None:
+            return pa.decimal128(DECIMAL_DIGITS_MAX) if is_wide else empty.type
+        if kind == "binary":
+            return pa.binary()
+        # The driver decides the form of the remaining types, such as GeoJSON or WKB for a geography.
+        example = f"(select {column} from {rows} comity_rows where {column} is not null limit 1)"
+        return super().open_row_reader(example).schema.types[0]
 
     def load_rows_for_hashing(self, rows: str) -> Any:
         return super().load_rows_for_hashing(rows).rename(columns=str.lower)
@@ -321,6 +371,49 @@ def _get_type_name(column: Any) -> str:
 
 def _get_type_info(kind: str) -> tuple[TypeFamily, str, str]:
     return next(entry for pattern, entry in _TYPE_INFO.items() if re.fullmatch(pattern, kind, re.DOTALL))
+
+
+def _build_profile_sql(column: str, kind: str) -> list[str]:
+    """Return the three aggregates that decide a column's Arrow type.
+
+    They count the values that don't fit 64 bits or microseconds, count the timestamps outside the range of Arrow's
+    nanoseconds, and select a timestamp in the column's time zone, unless its rows have different offsets.
+    """
+    wide, distant, zoned = "false", "false", "null"
+    if _get_type_info(kind)[0] == "whole":
+        wide = f"{column} not between {-(2**63)} and {2**63 - 1}"
+    if kind.startswith("time"):
+        wide = f"{column} <> cast({column} as {kind.partition('(')[0]}(6))"
+    if kind.startswith("timestamp"):
+        distant = f"year({column}) not between 1678 and 2261"
+    if kind.startswith("timestamp_ltz"):
+        zoned = f"max({column})"
+    if kind.startswith("timestamp_tz"):
+        zoned = f"iff(count(distinct to_char({column}, 'TZH:TZM')) = 1, min({column}), null)"
+    return [f"count_if({wide})", f"count_if({distant})", zoned]
+
+
+def _convert_rows(records: Sequence[Sequence[Any]], schema: Any) -> Any:
+    """Convert rows to Arrow batches. A value may not fit its type if it was written after the table was profiled."""
+    from comity.steps.tables.arrow import pa, pc
+    from comity.steps.tables.formats import build_unwritable_error
+
+    columns: list[Any] = []
+    for field, values in zip(schema, zip(*records, strict=True), strict=True):
+        try:
+            if pa.types.is_timestamp(field.type) or pa.types.is_time(field.type):
+                texts = pc.replace_substring_regex(pa.array(values, pa.string()), r"(\.\d{6})000", r"\1")
+                moments = texts.cast(pa.timestamp(field.type.unit, getattr(field.type, "tz", None)))
+                columns.append(moments.cast(field.type))
+            else:
+                columns.append(pa.array(values, field.type))
+        except (pa.ArrowException, OverflowError):
+            message = (
+                f"Column {field.name!r} contains a value that doesn't fit the Arrow type {field.type}. If the table"
+                " changed while it was read, try again. Otherwise, cast the column to text."
+            )
+            raise build_unwritable_error("column_not_writable", message, column=field.name) from None
+    return pa.table(columns, schema=schema).to_batches()
 
 
 def _to_arrow_array(values: Sequence[Any], kind: str) -> Any:
