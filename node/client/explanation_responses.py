@@ -9,7 +9,13 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.code_schemas import CodeStatement
-from comity.node.client.responses import DecisionDetails, IntentDetails, ReasonEntry, WaitingSummary
+from comity.node.client.responses import (
+    DecisionDetails,
+    IntentDetails,
+    ReasonEntry,
+    RequestFact,
+    WaitingSummary,
+)
 from comity.node.client.share_schemas import CheckLevel
 from comity.node.client.stored_data_responses import (
     AssetInspection,
@@ -128,6 +134,36 @@ class CopiedColumn(TypedDict):
     """A human-readable description."""
 
 
+class ConfirmedDelivery(TypedDict):
+    """An export job's report that it uploaded a version's file. The node didn't observe the upload."""
+
+    record: str
+    """The ID of the observation in which the node signed the report."""
+    at: int
+    """When the node received the report."""
+    sha256: str
+    """The digest of the uploaded bytes."""
+    size: int
+    """The number of uploaded bytes."""
+
+
+class ExportRun(TypedDict):
+    """The source, destination, and delivery of one of your organization's runs of `comity export`."""
+
+    source: str
+    """The file or table that was read, according to the export job."""
+    source_assets: list[str]
+    """The asset that the source is recorded as. Empty if no record was found at its location, or if it was ignored."""
+    is_record_ignored: bool
+    """Whether the user passed `--unrecorded` although a similar location has a record."""
+    destination: str
+    """The path or URL to upload to, according to the export job."""
+    version: str
+    """The ID of the version that was committed for upload. Empty if there is none."""
+    delivery: ConfirmedDelivery | None
+    """The delivery of that version. Null if it is not confirmed."""
+
+
 class ExplainedIntent(TypedDict):
     """An intent, with the decision and the work that followed."""
 
@@ -161,6 +197,10 @@ class ExplainedIntent(TypedDict):
     """The code statements that the decision took into account, each with its current state, keyed by asset."""
     vouched: list[VouchedData]
     """The vouchers that the permit depends on."""
+    export: NotRequired[ExportRun]
+    """The source, destination, and delivery, if this is one of your organization's runs of `comity export`."""
+    export_facts: NotRequired[list[RequestFact]]
+    """The same information as `export`, as text."""
 
 
 class BridgeRefusal(TypedDict):

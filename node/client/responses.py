@@ -150,7 +150,9 @@ class WaitingIntent(WaitingSummary):
     inputs_differ_more: int
     """The number of additional versions that are not listed in `inputs_differ`."""
     facts: NotRequired[list[RequestFact]]
-    """For an agent's query, what an approval would cover, and the earlier declines on the same tables."""
+    """What an approval would cover: for an export, its source and destination, and for an agent's query, the tables
+    and the earlier declines on them.
+    """
 
 
 class PermittedPart(TypedDict):

@@ -43,6 +43,7 @@ class IntentState:
             intent.
         later_copies: the copied columns that the step reported afterward, in its next intent.
         route: the source and destination, if the intent is from `comity export`.
+        filter_lists: the IDs of an export's filter lists, which are inputs but not its source.
     """
 
     ticket: bytes = b""
@@ -54,6 +55,7 @@ class IntentState:
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     route: ExportRoute | None = None
+    filter_lists: list[str] = field(default_factory=list[str])
 
     def encode(self) -> bytes:
         """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""

@@ -8,12 +8,15 @@ from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.derived_state.assets import format_local_asset_name
-from comity.node.derived_state.versions import Version, is_adopted
+from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export
 from comity.node.messages.escaping import quote_for_shell
 
 GapReason: TypeAlias = GapKind | Literal["unrecorded_write"]
 """Released clients reject unknown kinds of gap, so `unrecorded_write` is reported with the kind `lost_write`."""
 
+EXPORT_AGAIN_ADVICE: Final = (
+    "To send a new version, run `comity export` again. Comity can't recall a file that was sent."
+)
 _OVERWRITE_PHRASES: Final[dict[GapReason, str]] = {
     "audit_mode": "may have been overwritten in audit mode since its latest record",
     "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
@@ -86,4 +89,6 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
             f"The node was restored after the latest record of {label}, so it may have lost a later one."
         )
         advice = rebuild
+    if is_sent_by_export(core, version.body) and not core.read_audit_mode().covers(asset):
+        advice = EXPORT_AGAIN_ADVICE
     return RecordGap(kind, asset, message, advice)

@@ -15,6 +15,7 @@ from comity.attestation.evaluation.reporting_rights import ReportingRights, may_
 from comity.attestation.evaluation.tally import find_permit_problem
 from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.attestation.state_machines.invalidation import compute_version_adverse_effects
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import find_latest_heads
@@ -80,6 +81,11 @@ def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> Ru
 def is_adopted(core: CoalitionCore, version: MaterializationRecord) -> bool:
     """Check whether `comity adopt` recorded a version, in which case Comity didn't observe a write."""
     return get_producing_run(core, version).is_adoption
+
+
+def is_sent_by_export(core: CoalitionCore, version: MaterializationRecord) -> bool:
+    """Check whether `comity export` wrote a version, in which case there is no stored data to inspect or adopt."""
+    return get_producing_run(core, version).orchestrator == EXPORT_ORCHESTRATOR
 
 
 def find_original_version(

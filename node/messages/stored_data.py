@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client.share_schemas import CheckLevel
@@ -24,7 +24,7 @@ _CAVEATS: Final = {
 """The sentence that qualifies the summary line of `comity why`, for each warning code, most serious first."""
 
 
-def format_summary_caveat(explanations: Iterable[WhyResponse]) -> str:
+def format_summary_caveat(explanations: Sequence[WhyResponse]) -> str:
     """Return the caveat to append to a summary line, so that the line is not read as a claim about the stored data."""
     codes: set[str] = {
         warning["code"]
@@ -33,7 +33,15 @@ def format_summary_caveat(explanations: Iterable[WhyResponse]) -> str:
         # The summary of an asset in audit mode already says that its writes aren't recorded.
         if not (explanation["observed"] and warning["code"] == "gap")
     }
-    return next((f" {caveat}" for code, caveat in _CAVEATS.items() if code in codes), "")
+    caveat = next((f" {caveat}" for code, caveat in _CAVEATS.items() if code in codes), "")
+    return caveat + (" Warning: delivery not confirmed." if any(map(_lacks_delivery, explanations)) else "")
+
+
+def _lacks_delivery(explanation: WhyResponse) -> bool:
+    """Check whether an export's version has no confirmed delivery. For an asset, only its latest version counts."""
+    exports = (request["export"] for request in explanation["intents"] if "export" in request)
+    versions = {export["version"] for export in exports if export["version"] and not export["delivery"]}
+    return explanation["actuation"] in versions if explanation["what"] == "asset" else bool(versions)
 
 
 def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:

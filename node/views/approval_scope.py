@@ -1,4 +1,4 @@
-"""Tells an approver what else an approval of an agent's query allows, and which similar requests were declined."""
+"""Tells an approver what an approval of an agent's query or an export allows, and which queries were declined."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from functools import partial
 from comity.node.client.responses import RequestFact
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.declined_approvals import collect_requested_approval_classes
+from comity.node.derived_state.deliveries import summarize_export_run
 from comity.node.derived_state.query_approvals import DeclinedQuery, is_agent_read, list_declined_queries
 from comity.node.views import fact_formatting as words
+from comity.node.views.export_facts import build_export_facts
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -20,13 +22,15 @@ def build_scope_facts(
     intent: VerifiedRecord[Intent],
     list_declined: Callable[[str], list[DeclinedQuery]] | None = None,
 ) -> list[RequestFact]:
-    """Return the facts about the scope of an approval, or an empty list unless the intent is an agent's read.
+    """Return the facts about the scope of an approval, or an empty list unless it is for an agent's read or an export.
 
     Only this coalition's declines are shown, and without their SQL, which the approver may not be allowed to see.
 
     Args:
         list_declined: a cached `list_declined_queries`, for callers that describe many intents.
     """
+    if (export := summarize_export_run(core, intent)) is not None:
+        return build_export_facts(export, is_for_approver=True)
     if not is_agent_read(intent.body) or not collect_requested_approval_classes(core, intent):
         return []
     list_declined = list_declined or partial(list_declined_queries, core)
@@ -38,9 +42,7 @@ def build_scope_facts(
         "An approval covers": _describe_scope(core, intent.body),
         "Earlier declines": words.merge_asset_lines(lines_by_extract),
     }
-    return [
-        {"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items() if lines
-    ]
+    return words.to_api_facts(facts)
 
 
 def _describe_scope(core: CoalitionCore, intent: Intent) -> list[str]:

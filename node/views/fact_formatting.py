@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from comity.node.client.responses import RequestFact
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
@@ -89,3 +90,8 @@ def to_api_segments(lines: Sequence[str]) -> list[list[Any]]:
     return [
         [{"name": p} if n % 2 else p for n, p in enumerate(line.split(_NAME_DELIMITER))] for line in lines
     ]
+
+
+def to_api_facts(facts: Mapping[str, Sequence[str]]) -> list[RequestFact]:
+    """Convert lines that are grouped by label to the API's format, omitting the labels that have none."""
+    return [{"label": label, "lines": to_api_segments(lines)} for label, lines in facts.items() if lines]

@@ -14,6 +14,7 @@ from comity.node.derived_state.approvers import (
     summarize_record_author,
 )
 from comity.node.derived_state.code_reviews import diff_source_versions, summarize_intent_code
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.intent_status import get_governance_at_time
 from comity.node.views import fact_formatting as words
 from comity.node.views.request_data import DataSummary, summarize_inputs
@@ -132,6 +133,7 @@ def _describe_differences(
         "requester": [f"The requester was previously {words.format_subject(old_intent.requester)}."]
         if old_intent.requester != new_intent.requester
         else [],
+        **_describe_route_changes(core, old, new),
         "coalition rules": ["The coalition's rules have changed."]
         if old_governance.epoch.body.policies != governance.epoch.body.policies
         else [],
@@ -145,6 +147,22 @@ def _describe_differences(
         *(line for lines in differences.values() for line in lines),
         *([f"Unchanged: {unchanged}."] if unchanged else []),
     ]
+
+
+def _describe_route_changes(
+    core: CoalitionCore, old: VerifiedRecord[Intent], new: VerifiedRecord[Intent]
+) -> dict[str, list[str]]:
+    """Describe how an export's source and destination differ from those of an earlier intent."""
+    before, after = find_route(core, old.id), find_route(core, new.id)
+    if after is None:
+        return {}
+    if before is None:
+        return {"destination": ["Your node has no source or destination for the earlier request."]}
+    pairs = {"source": (before.source, after.source), "destination": (before.destination, after.destination)}
+    return {
+        name: [f"The {name} was previously {words.mark_name(earlier)}."] if earlier != later else []
+        for name, (earlier, later) in pairs.items()
+    }
 
 
 def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -> dict[str, dict[str, None]]:

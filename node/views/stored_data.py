@@ -28,7 +28,9 @@ from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTIO
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.deliveries import was_requested_by_export
 from comity.node.derived_state.exports import is_export
+from comity.node.derived_state.gap_descriptions import EXPORT_AGAIN_ADVICE
 from comity.node.derived_state.inspections import (
     STATUSES_BY_RANK,
     find_asset_inspection,
@@ -38,7 +40,7 @@ from comity.node.derived_state.inspections import (
 )
 from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.stricter_rules import explain_stricter_rules
-from comity.node.derived_state.versions import Version, is_adopted, list_latest_versions
+from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.messages.inspections import describe_findings, format_age
 from comity.node.node_dir.list_baselines import read_list_histories
@@ -92,9 +94,9 @@ def list_partition_warnings(
             *warnings,
             *_iter_version_warnings(versions, is_exported=is_export(core, asset), checks_policy=True),
         ]
-    return (
-        [*warnings, _build_no_record_warning(core, asset, partition)] if is_export(core, asset) else warnings
-    )
+    if is_export(core, asset) and not was_requested_by_export(core, asset):
+        warnings.append(_build_no_record_warning(core, asset, partition))
+    return warnings
 
 
 def _iter_version_warnings(
@@ -117,7 +119,10 @@ def _iter_version_warnings(
     if reason := next(filter(None, reasons), ""):
         label = _format_label(core, asset, partition)
         message = f"The stored data of {label} may not comply with the current policy: {reason}."
-        yield _build_warning("stricter_rules", asset, partition, message, f"Materialize {label} again.")
+        advice = (
+            EXPORT_AGAIN_ADVICE if is_sent_by_export(core, version.body) else f"Materialize {label} again."
+        )
+        yield _build_warning("stricter_rules", asset, partition, message, advice)
     if is_exported:
         yield from _warn_if_not_inspected(core, version)
 
@@ -298,7 +303,7 @@ class StoredDataScan:
             self.versions_checked += 1
             if self.versions_checked % VERSIONS_PER_BATCH == 0:
                 yield
-        if is_exported and not has_record:
+        if is_exported and not has_record and not was_requested_by_export(core, asset):
             found["no_record"] = _build_no_record_warning(core, asset, "")
         self.warnings[asset] = list(found.values())
 

@@ -248,7 +248,7 @@ def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -
     """Annotate the rows of `comity waiting` to tell apart intents that write the same partitions, and return them.
 
     Within each such set of intents, a row lists the input versions that its intent reads but that at least one of the
-    others doesn't. The row of an agent's query also says what an approval would cover.
+    others doesn't. The row of an agent's query or an export also says what an approval would cover.
     """
     reads: dict[str, frozenset[bytes]] = {}
     intents_by_outputs: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)

@@ -41,6 +41,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import add_review_details_to_needs, build_statement_summary
+from comity.node.derived_state.deliveries import summarize_export_run
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.file_checks import get_check_level
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
@@ -70,6 +71,7 @@ from comity.node.store.rows import Head
 from comity.node.views import intents_and_decisions
 from comity.node.views.column_origins import find_column_origins, list_column_copies
 from comity.node.views.evaluation_traces import rebuild_evaluation_context
+from comity.node.views.export_facts import build_export_facts
 from comity.node.views.invalidated_versions import describe_invalidated_version
 from comity.node.views.lineage import list_audit_mode_sources, list_permit_vouchers
 from comity.node.views.paging import list_recent_records
@@ -832,7 +834,7 @@ def _explain_intent(
                         asset=group.asset,
                     )
                     evaluated_group["needs"] = list(map(reason_to_json, needs))
-    return {
+    explained: ExplainedIntent = {
         "intent": intent_view,
         "adoption": record.body.run.is_adoption,
         "decision": decision,
@@ -853,6 +855,10 @@ def _explain_intent(
         if permit
         else [],
     }
+    if (export := summarize_export_run(core, record)) is not None:
+        explained["export"] = export
+        explained["export_facts"] = build_export_facts(export)
+    return explained
 
 
 def _collect_code_statements(

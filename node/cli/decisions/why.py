@@ -43,6 +43,7 @@ from comity.node.cli.terminal.formatting import (
     format_code_statement,
     format_reason,
     format_time,
+    print_facts,
     shorten_id,
 )
 from comity.node.cli.terminal.invocation import VerbatimText, get_running_command, list_all_coalitions
@@ -593,6 +594,7 @@ def _print_intent_explanation(
     out.print(
         f"  by {intent['requester']}, in run {quote_if_needed(intent['run'])}{step}, {format_time(intent['at'])}"
     )
+    print_facts(out, request.get("export_facts", []))
     if newer := intent.get("replaced_by"):
         out.print(f"  replaced by intent {shorten_id(newer)}, because the run submitted a new request")
     _print_code_change(out, request)
@@ -630,7 +632,8 @@ def _print_intent_explanation(
     for row in (row for row in written if "seen" in row):
         out.print(f"  {row['asset']}: {row.get('seen')}")
     _print_workloads(out, written)
-    _print_withholding_caveat(out, written)
+    if "export" not in request:
+        _print_withholding_caveat(out, written)
     _print_missing_work_notes(out, request, explanation, has_failed=has_failed)
 
 

@@ -20,6 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.core.intent_state import decode_intent_state
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.step_responses import get_tracked_intent
 from comity.node.intents.deciding.intent_submission import can_run_start_intent, find_resumable_intent
 from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, draft_step_intents
@@ -54,6 +55,9 @@ def register_second_intent(
             "The earlier intent that this request refers to in `follows` has different outputs.",
             422,
         )
+    if find_route(*original_intents[0]) != request.route:
+        message = "The earlier intent that this request refers to in `follows` has a different route."
+        raise RequestRefusedError("form_invalid", message, 422)
     if not dict(original_intents).keys() >= {coalition_draft.core for coalition_draft in drafts}:
         raise _build_rerun_error(
             "The step is now governed by an additional coalition, which did not vote on its original intent."

@@ -42,6 +42,7 @@ from comity.node.intents.drafting.drafts import (
     resolve_output_asset_ids,
 )
 from comity.node.intents.drafting.execution_modes import ChosenDraft
+from comity.node.intents.drafting.filter_lists import list_step_filter_lists
 from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.bodies.execution import Intent, Permit, Start
 from comity.protocol.bodies.governance import Revocation
@@ -124,6 +125,7 @@ def submit_or_resume_intent(
             crossed,
             request.column_copies,
             route=request.route,
+            filter_lists=list_step_filter_lists(core, request) if request.route is not None else [],
         ).encode(),
         updated=core.clock.now(),
     )

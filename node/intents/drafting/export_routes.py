@@ -7,6 +7,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest
 from comity.node.messages.escaping import is_visible
 from comity.protocol.bodies.deliveries import LOCATION_CHARS_MAX
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 
 def require_valid_route(request: StepRequest) -> None:
@@ -24,3 +25,7 @@ def require_valid_route(request: StepRequest) -> None:
                 " invisible characters."
             )
             raise RequestRefusedError("form_invalid", message, 422)
+    # Comity's output restores escaped asset names everywhere, so an approver would read a different destination.
+    if unescape_asset_names(route.destination) != route.destination:
+        message = "The export's destination can't contain an escaped asset name, which has the form _u-..._."
+        raise RequestRefusedError("form_invalid", message, 422)

@@ -75,6 +75,12 @@ def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepReq
     return replace(request, inputs=[*request.inputs, *map(InputSpec, new)], outputs=outputs)
 
 
+def list_step_filter_lists(core: CoalitionCore, request: StepRequest) -> list[str]:
+    """Return the IDs of the filter lists that rules can apply to any of a step's outputs."""
+    names = set[str]().union(*_find_filter_lists_by_output(core, request).values())
+    return sorted(resolve_asset_id(core, name) for name in names)
+
+
 def _find_filter_lists_by_output(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
     """Map each output of a step to the filter lists that rules can apply to it.
 

@@ -5,6 +5,7 @@ import { chart } from "./chart.js";
 import { columnPath } from "./column_path.js";
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, id, list, time } from "./dom.js";
+import { labelledFacts } from "./labelled.js";
 import { foldedRow } from "./overview_tables.js";
 import { made, sentence, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
@@ -150,6 +151,7 @@ function toldCard(each, said, i) {
     stands(asked),
     asked.open ? rules(asked) : null,
     because(asked),
+    each.export_facts ? labelledFacts(each.export_facts) : null,
     asked.approvals.length ? [el("h3", {}, "Approvals"), list(asked.approvals.map((row) => approvalRow(row)))] : null,
     each.work.length ? [el("h3", {}, "Results"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
     stopReports(each, `stops-${i}`),

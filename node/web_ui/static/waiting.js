@@ -1,6 +1,7 @@
 // The requests and results that wait, in all coalitions of the node.
 
 import { codeName, el, facts, folded, time } from "./dom.js";
+import { labelledFacts } from "./labelled.js";
 import { proposalCard } from "./proposals.js";
 import { made, roles, row as inRow, sentence } from "./sentence.js";
 import { get } from "./server.js";
@@ -70,6 +71,7 @@ function waitingCard(row, said) {
     el("p", { class: "who" }, "Waiting since ", time(row.at), row.coalition ? [" in the coalition ", codeName(row.coalition)] : null),
     row.reads?.length ? el("p", {}, "This request reads data classified as ", inRow(row.reads.map(codeName)), ".") : null,
     row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, this one reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
+    row.facts ? labelledFacts(row.facts) : null,
     row.may || row.version ? null : stands(row),
     because(row),
     rules(row),

@@ -3,35 +3,84 @@
 from dataclasses import replace
 
 import pytest
+import trio
 
-from comity.node.client import NodeError
+from api_calls import build_step_request, materialize_output, submit_step
+from comity.node.client import (
+    MaterializationRequest,
+    NodeClient,
+    NodeError,
+    NotPermittedError,
+    OutputSpec,
+    StartRequest,
+)
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryRequest, ExportRoute
-from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.derived_state.gap_descriptions import EXPORT_AGAIN_ADVICE
+from comity.node.maintenance.pruning_plan import VALID_VERSIONS_RETAINED
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.store.history import open_history
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, LOCATION_CHARS_MAX, read_delivery
+from comity.protocol.exchange.sealing import compute_salted_digest
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
 from node_barrier import settle
-from study_coalitions import create_clinic_and_institute
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    STUDY_POLICY,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    create_clinic_and_institute,
+    prune_decisions,
+    restore_node,
+)
+from worker_host import run_worker_host
 
 pytestmark = pytest.mark.slow
-ROUTE = ExportRoute(
-    "postgresql://hidden-db/warehouse, table marts.customers", "s3://hidden-bucket/vendor.csv"
-)
+ROUTE = ExportRoute("postgresql://hidden-db/shop, table marts.customers", "s3://hidden-bucket/vendor.csv")
+ELSEWHERE = replace(ROUTE, destination="s3://hidden-bucket/other.csv")
+POLICY = build_policy_toml({"*/vendor": 'outgoing\nkeep = ["notes"]', "*/**": "internal"})
+NEEDS_APPROVAL = build_asset_rule("released", DEFERRED, APPROVED)
+ROWS_DIGEST = sha256(b"rows").hex()
 
 
-def request_export(member, asset="released", route=ROUTE, **changes):
-    return member.step(asset, orchestrator=EXPORT_ORCHESTRATOR, route=route, **changes)
+def create_north(here, rules="", policy=POLICY):
+    north = here.member(NORTH)
+    here.create_coalition("home", [north], policy, rules)
+    return north
 
 
-def record_export(member, asset="released", route=ROUTE):
+def request_export(member, *inputs, asset="released", route=ROUTE, **changes):
+    return member.step(asset, *inputs, **{"orchestrator": EXPORT_ORCHESTRATOR, "route": route, **changes})
+
+
+def record_export(member, *inputs, asset="released", route=ROUTE, **changes):
     """Record a version, and return the request that confirms its delivery."""
-    version = member.record_outputs(request_export(member, asset, route))[asset].actuation
-    return DeliveryRequest(version, route.destination, sha256(b"rows").hex(), len(b"rows"))
+    response = request_export(member, *inputs, asset=asset, route=route, **changes)
+    version = member.record_outputs(response)[asset].actuation
+    return DeliveryRequest(version, route.destination, ROWS_DIGEST, len(b"rows"))
 
 
-def list_deliveries(member, coalition):
-    return [
-        r for r in member.list_records(coalition, "observation") if decode_body(r).claim == DELIVERY_CLAIM
-    ]
+def list_deliveries(member, coalition="home"):
+    records = member.list_records(coalition, "observation")
+    return [record for record in records if decode_body(record).claim == DELIVERY_CLAIM]
+
+
+def get_export(member, name, coalition="home"):
+    return member.comity("why", name, "--coalition", coalition)["intents"][0].get("export")
+
+
+def assert_invalid(call, *arguments, **options):
+    with pytest.raises(NodeError) as raised:
+        call(*arguments, **options)
+    assert raised.value.code == "form_invalid"
 
 
 def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
@@ -40,13 +89,209 @@ def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
     request = record_export(north, route=route)
     response = north.bridge.confirm_delivery(request)
     assert north.bridge.confirm_delivery(request) == response
-    settle()
 
-    (private,), (shared,) = list_deliveries(north, "home"), list_deliveries(north, "study")
+    (private,), (shared,) = list_deliveries(north), list_deliveries(north, "study")
     assert response.record in (private.id.hex(), shared.id.hex())
     assert decode_body(private).shown != decode_body(shared).shown
-    assert all(b"hidden-" not in record.to_bytes() for record in north.list_records("study"))
+    for coalition, record in (("home", private), ("study", shared)):
+        export = get_export(north, "released", coalition)
+        assert (export["destination"], export["delivery"]["record"]) == (route.destination, record.id.hex())
+
+    # A vote request carries the observations about its inputs.
+    north.make("pooled", "released")
+    assert list_deliveries(institute, "study") == [shared]
     assert bytes.fromhex(request.sha256) not in shared.to_bytes()
+    assert get_export(institute, f"{NORTH}/released", "study") is None
+    assert all(b"hidden-" not in record.to_bytes() for record in north.list_records("study"))
     assert all(b"hidden-" not in file.read_bytes() for file in institute.home.rglob("*") if file.is_file())
-    with pytest.raises(NodeError):
-        institute.bridge.confirm_delivery(replace(request, version=shared.header.subject[0].hex()))
+    assert_invalid(
+        institute.bridge.confirm_delivery, replace(request, version=shared.header.subject[0].hex())
+    )
+
+
+def test_details_match_only_their_own_record_without_a_private_coalition(here):
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    coalition = here.create_coalition("study", [north, institute], STUDY_POLICY)
+    requests = [record_export(north, route=route) for route in (ROUTE, ELSEWHERE)]
+    record_ids = [bytes.fromhex(north.bridge.confirm_delivery(request).record) for request in requests]
+    with open_history(NodeDirectory(north.home).store, bytes.fromhex(coalition)) as history:
+        first, second = map(history.find, record_ids)
+        version = history.find(bytes.fromhex(requests[0].version))
+        details, other_details = map(history.read_delivery_details, (first, second))
+    assert read_delivery(version, first, details).destination == ROUTE.destination
+    assert read_delivery(version, second, other_details) is None
+    for wrong in (other_details, details.replace(b"vendor", b"vandal"), details + b"\0", b""):
+        assert read_delivery(version, first, wrong) is None
+
+
+def test_report_must_match_the_version_and_its_route(here):
+    north = create_north(here)
+    request, other = record_export(north), north.make("other").actuation
+    for changes in (
+        {"destination": ELSEWHERE.destination},
+        {"sha256": "0" * 64},
+        {"size": 5},
+        {"version": other},
+    ):
+        assert_invalid(north.bridge.confirm_delivery, replace(request, **changes))
+    assert list_deliveries(north) == []
+
+    gzipped = record_export(north, route=replace(ROUTE, destination="/out/vendor.csv.gz"))
+    assert_invalid(north.bridge.confirm_delivery, replace(gzipped, size=-1))
+    north.bridge.confirm_delivery(replace(gzipped, sha256="1" * 64, size=24))
+    assert_invalid(north.bridge.confirm_delivery, replace(gzipped, sha256="2" * 64, size=24))
+    assert get_export(north, gzipped.version)["delivery"]["sha256"] == "1" * 64
+
+
+def test_salted_version_needs_its_salt(here):
+    north, salt = create_north(here), b"s" * 32
+    response = request_export(north)
+    start = north.bridge.start_output(StartRequest(response.intent, "released")).start
+    digest = compute_salted_digest(ROWS_DIGEST, salt)
+    version = north.bridge.record_materialization(
+        MaterializationRequest(response.intent, start, "released", digest, 4, "text/csv", salted=True)
+    )
+    request = DeliveryRequest(version.actuation, ROUTE.destination, ROWS_DIGEST, 4)
+    for wrong in (request, replace(request, sha256=digest), replace(request, salt="0" * 64)):
+        assert_invalid(north.bridge.confirm_delivery, wrong)
+    assert north.bridge.confirm_delivery(replace(request, salt=salt.hex())).record
+
+
+def test_delivery_is_confirmed_late_and_survives_maintenance(here, monkeypatch):
+    north = create_north(here)
+    request = record_export(north)
+    assert get_export(north, "released")["delivery"] is None
+    assert "delivery not confirmed" in north.comity("why", "released")["answer"]
+    here.change_policy("home", [north], POLICY, build_asset_rule("released", REFUSED))
+    ShiftedClock(monkeypatch).day = 2
+    north.stop()
+    north.comity("key", "renew")
+    here.start(north)
+    response = north.bridge.confirm_delivery(request)
+
+    (record,), (version,) = list_deliveries(north), north.list_records("home", "actuation")
+    assert record.header.authority != version.header.authority
+    assert "delivery not confirmed" not in north.run_for_output("why", "released")
+    restore_node(here, north, back_up_node(north))
+    assert north.bridge.confirm_delivery(request) == response
+    explanation = north.comity("why", "released")
+    assert explanation["intents"][0]["export"]["delivery"]["record"] == response.record
+    assert [gap["kind"] for gap in explanation["gaps"] if "comity export" in gap["advice"]] == ["restore"]
+
+
+def test_pruning_keeps_the_delivery_of_a_replaced_version(here):
+    north = create_north(here)
+    north.bridge.confirm_delivery(record_export(north))
+    for _ in range(VALID_VERSIONS_RETAINED + 1):
+        record_export(north)
+    (record,) = list_deliveries(north)
+    prune_decisions(here, north)
+    with open_history(NodeDirectory(north.home).store, record.header.coalition) as history:
+        stored, version = history.find(record.id), history.find(record.header.subject[0])
+        assert history.find(version.body.intent) is None
+        assert read_delivery(version, stored, history.read_delivery_details(stored)) is not None
+
+
+def test_approval_is_for_one_route(here):
+    north = create_north(here, NEEDS_APPROVAL)
+    approve = create_approver(north, "home")
+    first = request_export(north, run="run", wait_s=0)
+    (row,) = north.comity("waiting")
+    assert [ROUTE.source, ROUTE.destination] == [fact["lines"][0][1]["name"] for fact in row["facts"][:2]]
+    assert ROUTE.destination in north.run_for_output("intent", "show", first.intent)
+    approve(first.intent)
+    settle()
+    here.restart(north)
+
+    routes = (
+        ELSEWHERE,
+        replace(ROUTE, source="/data/other.csv"),
+        replace(ROUTE, is_record_ignored=True),
+        None,
+    )
+    others = [request_export(north, route=route, run="run", wait_s=0) for route in routes]
+    assert {response.outcome for response in others} == {"defer"}
+    assert len({response.intent for response in (first, *others)}) == 5
+    facts = {
+        fact["label"]: fact["lines"] for fact in north.comity("intent", "show", others[0].intent)["facts"]
+    }
+    assert any({"name": ROUTE.destination} in line for line in facts["Changes since the last approval"])
+
+    rerun = request_export(north, run="rerun")
+    assert (rerun.intent, rerun.outcome) == (first.intent, "execute")
+    north.bridge.start_output(StartRequest(first.intent, "released", run="rerun"))
+    continued = request_export(north, route=ELSEWHERE, goes_on=["rerun"], wait_s=0)
+    assert continued.outcome == "defer"
+    assert request_export(north, goes_on=["rerun"]).intent == first.intent
+    assert_invalid(request_export, north, route=ELSEWHERE, run="rerun", follows=first.intent)
+
+
+def test_requests_that_differ_only_in_their_route_get_different_intents(here, monkeypatch):
+    north = create_north(here, NEEDS_APPROVAL)
+    now = north.reader().get_explanation("released")["now"]
+    monkeypatch.setattr("in_process_nodes.BackdatedStartClock.now", lambda _: now)
+    responses = [request_export(north, route=route, run="run", wait_s=0) for route in (ROUTE, ELSEWHERE)]
+    destinations = [get_export(north, response.intent)["destination"] for response in responses]
+    assert destinations == [ROUTE.destination, ELSEWHERE.destination]
+
+
+def test_route_must_be_safe_to_display(here):
+    north = create_north(here)
+    for text in ("", "a\nb", "a\x1b[2J", "a\u202eb", "a" * (LOCATION_CHARS_MAX + 1)):
+        assert_invalid(request_export, north, route=replace(ROUTE, source=text))
+        assert_invalid(request_export, north, route=replace(ROUTE, destination=text))
+    assert_invalid(request_export, north, route=replace(ROUTE, destination="/out/_u-w6k_/vendor.csv"))
+    assert_invalid(request_export, north, orchestrator="dagster")
+
+
+def test_source_record_is_found_across_coalitions_and_filter_lists_do_not_count(here):
+    obligation = '@mode("restrict") @reason("consent") @obliges("without_listed(column=id, list=people)")'
+    north, _ = create_clinic_and_institute(here, build_asset_rule("released", obligation))
+    north.make("people", columns=["id"])
+    north.make("customers", columns=["id"])
+    request_export(north, run="unrecorded")
+    (request,) = north.comity("why", "unrecorded", "--coalition", "home")["intents"]
+    assert [entry["asset"] for entry in request["intent"]["inputs"].values()] == [f"{NORTH}/people"]
+    request_export(north, "customers", run="recorded")
+    request_export(north, route=replace(ROUTE, is_record_ignored=True), run="ignored")
+    for coalition in ("home", "study"):
+        assert get_export(north, "unrecorded", coalition)["source_assets"] == []
+        assert get_export(north, "recorded", coalition)["source_assets"] == [f"{NORTH}/customers"]
+    runs = ("unrecorded", "recorded", "ignored")
+    texts = [north.run_for_output("why", run) for run in runs]
+    assert ["no record was found at this location" in text for text in texts] == [True, False, False]
+
+
+def test_export_without_a_version_gets_no_warning_about_stored_data(here):
+    north = create_north(here, build_asset_rule("vendor", DEFERRED, APPROVED))
+    assert [warning["code"] for warning in north.comity("why", "vendor")["warnings"]] == ["no_record"]
+    request_export(north, asset="vendor", wait_s=0)
+    assert north.comity("why", "vendor")["warnings"] == []
+    north.bridge.report_returned_columns(ReturnedColumns("vendor", []))
+    assert [export.warnings for export in north.reader().list_exports().exports] == [[]]
+
+
+def test_stricter_policy_advises_another_export(here):
+    north = create_north(here)
+    output = OutputSpec("vendor", columns=["notes"])
+    north.record_outputs(north.step([output], orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE))
+    here.change_policy("home", [north], POLICY.replace("notes", "city"))
+    (export,) = north.reader().list_exports().exports
+    assert [(w["code"], w["advice"]) for w in export.warnings] == [("stricter_rules", EXPORT_AGAIN_ADVICE)]
+
+
+async def test_worker_confirms_only_versions_in_its_scope(place):
+    async with run_worker_host(place) as served:
+        form = build_step_request("plain/b", orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE)
+        await materialize_output(served.house, await submit_step(served.house, form), b"rows")
+        lineage = await served.house.call_api(lambda client: client.get_lineage("plain/b"), "reader")
+        request = DeliveryRequest(lineage["target"], ROUTE.destination, ROWS_DIGEST, 4)
+        outsiders = [
+            await served.issue("etl", "plain/a"),
+            await served.issue("trial", "**", realm="preview/trial"),
+        ]
+        for access in outsiders:
+            with pytest.raises(NotPermittedError):
+                await trio.to_thread.run_sync(NodeClient.from_worker_access(access).confirm_delivery, request)
+        exporter = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
+        assert (await trio.to_thread.run_sync(exporter.confirm_delivery, request)).record
