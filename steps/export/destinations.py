@@ -25,7 +25,7 @@ from typing import Any, BinaryIO, Final
 
 from comity.protocol.errors import ConfigError
 from comity.steps.export.file_urls import FileUrl
-from comity.steps.export.sftp import write_sftp_chunk
+from comity.steps.export.sftp import connect_sftp, rename_sftp_file, write_and_close
 from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from comity.steps.storage.disk.file_system import PRIVATE_MODES, copy_permissions, flush_folder, replace_file
 from comity.steps.storage.disk.local_paths import require_writable_path
@@ -37,8 +37,8 @@ PART_BYTES: Final = 16 * 1_048_576
 """The size of each part of an S3 upload. S3 allows 10,000 parts, so a file can have up to 156 GiB."""
 S3_REQUEST_MAX_S: Final = 300.0
 """The time limit for an S3 request and its retries. botocore's own timeouts don't cover sending the request."""
-S3_ABORT_MAX_S: Final = 10.0
-"""The time limit for aborting an upload, which is short because the server may be down or the user may be waiting."""
+CLEANUP_MAX_S: Final = 10.0
+"""The timeout for removing a failed upload, which is short because the server may be down."""
 ABANDONED_AFTER_S: Final = 3600
 """How long after its last write a temporary file counts as abandoned. A running upload writes to it continuously."""
 _TEMPORARY_NAME: Final = re.compile(r"\.comity-(?P<machine>[0-9a-f]{16})-(?P<pid>\d{1,9})-[0-9a-f]{8}\.part")
@@ -181,7 +181,7 @@ def _send_to_disk(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
     path = Path(destination.path)
     _require_local_destination(path)
     opener = partial(os.open, mode=PRIVATE_MODES.file if path.exists() else 0o666)
-    with _use_temporary_name(os, destination.path, transfer) as temporary:
+    with _use_temporary_name(destination.path, transfer, os.remove) as temporary:
         with open(temporary, "xb", opener=opener) as file:
             _remove_abandoned_files(os, temporary)
             copy_permissions(Path(temporary), path)
@@ -197,51 +197,42 @@ def _send_to_disk(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
 
 def _send_to_sftp(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
     path = destination.driver_path
-    with destination.connect() as sftp, _use_temporary_name(sftp, path, transfer) as temporary:
-        with sftp.open(temporary, "wx") as file:
+    with destination.connect() as sftp:
+
+        def remove(temporary: str) -> None:
+            # Connect again, because an interrupt may have cut a request in half.
+            sftp.get_channel().get_transport().close()
+            with connect_sftp({**destination.options, "timeout": CLEANUP_MAX_S}) as second:
+                second.remove(temporary)
+
+        with _use_temporary_name(path, transfer, remove) as temporary:
+            file = sftp.open(temporary, "wx")
             _remove_abandoned_files(sftp, temporary)
             # There may be no previous file, and many servers don't support modes.
             with contextlib.suppress(OSError, TypeError):
                 file.chmod(stat.S_IMODE(sftp.stat(path).st_mode))
-            for chunk in chunks:
-                write_sftp_chunk(file, chunk)
-        # paramiko ignores a failure to close the file, which is when some servers store it.
-        with contextlib.suppress(PermissionError):
-            if sftp.stat(temporary).st_size != transfer.size:
-                raise OSError("The server did not store the whole file")
-        transfer.may_have_committed = True
-        try:
-            sftp.posix_rename(temporary, path)
-        except TimeoutError:
-            raise
-        except OSError:
-            # Never delete the previous file to make room, because a crash would then leave no file at all.
-            try:
-                sftp.rename(temporary, path)
-            except OSError as exc:
-                raise OSError(
-                    f"The server did not rename the upload ({exc}). A server without the posix-rename extension"
-                    " can't replace a file atomically. In that case, use a new file name for each export"
-                ) from None
+            write_and_close(file, chunks)
+            transfer.may_have_committed = True
+            rename_sftp_file(sftp, temporary, path)
 
 
 @contextlib.contextmanager
-def _use_temporary_name(files: Any, path: str, transfer: _Transfer) -> Generator[str]:
-    """Yield a hidden name next to `path`, and remove that file after an error. `files` is `os` or an SFTP client."""
+def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], None]) -> Generator[str]:
+    """Yield a hidden name next to `path`, and remove the file with that name after an error."""
     name = f".comity-{_identify_machine()}-{os.getpid()}-{secrets.token_hex(4)}.part"
     temporary = posixpath.join(posixpath.dirname(path), name)
     try:
         yield temporary
     except BaseException:
         with contextlib.suppress(Exception):
-            files.remove(temporary)
+            remove(temporary)
             # The file still had its temporary name.
             transfer.may_have_committed = False
         raise
 
 
 def _remove_abandoned_files(files: Any, temporary: str) -> None:
-    """Remove the temporary files that killed runs left next to `temporary`, as far as permissions allow."""
+    """Try to remove the files that killed runs left next to `temporary`. `files` is `os` or an SFTP client."""
     folder = posixpath.dirname(temporary)
     with contextlib.suppress(OSError):
         # Use the server's clock, which may differ from ours.
@@ -290,11 +281,12 @@ def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transf
             uploaded: list[dict[str, Any]] = []
             for number, part in enumerate(chain([first], parts), 1):
                 response = call("upload_part", UploadId=upload, PartNumber=number, Body=part)
-                uploaded.append({"PartNumber": number, "ETag": response["ETag"]})
+                checksums = {name: response[name] for name in response.keys() & {"ETag", "ChecksumSHA256"}}
+                uploaded.append({"PartNumber": number, **checksums})
             commit("complete_multipart_upload", UploadId=upload, MultipartUpload={"Parts": uploaded})
         except BaseException:
             with contextlib.suppress(Exception):
-                call("abort_multipart_upload", UploadId=upload, timeout=S3_ABORT_MAX_S)
+                call("abort_multipart_upload", UploadId=upload, timeout=CLEANUP_MAX_S)
             raise
 
 

@@ -26,12 +26,14 @@ from comity.steps.storage.interfaces import FileError, FileMissingError
 _DRIVERS: Final = {"s3": "s3fs", "sftp": "paramiko", "gs": "gcsfs", "az": "adlfs"}
 _SCHEME_ALIASES: Final = {"s3a": "s3", "ssh": "sftp", "gcs": "gs", "abfs": "az"}
 _URL: Final = re.compile(
-    r"(?P<scheme>\w+)://(?:(?P<user>[^/:]+)(?::(?P<password>[^/]*))?@)?"
+    r"(?P<scheme>\w+)://(?:(?P<user>[^/:]+)(?::(?P<password>[^/]*))?@(?![^/]*/.*@))?"
     r"(?P<host>[\w.-]+|\[[0-9a-fA-F:]+\])(?::(?P<port>\d{1,5})(?!.*@))?(?P<path>/[^?#*\[]+)"
 )
-"""Matches a URL without a query string or a glob. A port followed by `@` would be the start of a password."""
-_INVALID_PATH: Final = re.compile(r"[*?\[]|^[^/]*(@[^/]*:|:.*@)")
-"""Matches a glob, or an address in the style of scp, such as `user@host:vendor.csv`."""
+"""Matches a URL without a query string or a glob. The path can't contain `@` after a user or a port,
+because it could then be the rest of a password that contains a slash.
+"""
+_INVALID_PATH: Final = re.compile(r"[*?\[]|/$|^[^/]*(@[^/]*:|:.*@)")
+"""Matches a glob, a directory, or an address in the style of scp, such as `user@host:vendor.csv`."""
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key(_id)?$|credential|connection_string", re.IGNORECASE)
 
 

@@ -1,4 +1,4 @@
-"""Connects to an SFTP server with a verified host key and timeouts, and reads and writes its files.
+"""Connects to an SFTP server with a verified host key and timeouts, and reads, writes, and renames files.
 
 This module uses paramiko directly, because fsspec's SFTP file system never loads `known_hosts`.
 """
@@ -9,7 +9,7 @@ import contextlib
 import logging
 import shlex
 import threading
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -41,11 +41,12 @@ def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
     known_hosts = Path(options.get("known_hosts", _KNOWN_HOSTS)).expanduser()
 
     def reject_host_key(_client: object, name: str, key: Any) -> None:
+        line = shlex.quote(f"{name} {key.get_name()} {key.get_base64()}")
         raise ConfigError(
             f"The host key of {name} is not in {known_hosts}, or is revoked. Ask the server's operator whether its"
             f" fingerprint is {key.fingerprint}. If it is, run:",
-            command=f"mkdir -p {shlex.quote(str(known_hosts.parent))} && echo"
-            f" {shlex.quote(f'{name} {key.get_name()} {key.get_base64()}')} >> {shlex.quote(str(known_hosts))}",
+            command=f"mkdir -p {shlex.quote(str(known_hosts.parent))} &&"
+            f" printf '\\n%s\\n' {line} >> {shlex.quote(str(known_hosts))}",
         )
 
     arguments = {name: value for name, value in options.items() if name not in _IGNORED_OPTIONS}
@@ -65,28 +66,48 @@ def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
         yield sftp
 
 
-@contextlib.contextmanager
-def open_sftp_file(sftp: Any, path: str) -> Generator[Any]:
+def open_sftp_file(sftp: Any, path: str) -> Any:
     """Open a file for reading. Each block is fetched with parallel requests, instead of one round trip per 32 KiB."""
-    with sftp.open(path, "rb") as file:
-        size = file.stat().st_size
+    file = sftp.open(path, "rb")
+    size = file.stat().st_size
 
-        def fetch_range(_path: str, start: int, end: int) -> bytes:
-            return b"".join(file.readv([(start, min(end, size) - start)]))
+    def fetch_range(_path: str, start: int, end: int) -> bytes:
+        return b"".join(file.readv([(start, min(end, size) - start)]))
 
-        ranges = SimpleNamespace(cat_file=fetch_range)
-        yield import_module("fsspec.spec").AbstractBufferedFile(ranges, path, size=size)
+    ranges = SimpleNamespace(cat_file=fetch_range)
+    return import_module("fsspec.spec").AbstractBufferedFile(ranges, path, size=size)
 
 
-def write_sftp_chunk(file: Any, chunk: bytes) -> None:
-    """Write a chunk that isn't empty, and wait until the server has confirmed all of it."""
+def write_and_close(file: Any, chunks: Iterable[bytes]) -> None:
+    """Write nonempty chunks to an SFTP file and close it, raising the errors that paramiko would discard."""
+    paramiko: Any = import_module("paramiko")
     channel = file.sftp.get_channel()
-    with _disconnect_after(channel.get_transport(), channel.gettimeout()):
-        file.set_pipelined(True)
-        file.write(chunk[:-1])
-        # paramiko discards the errors of pipelined writes, unless a write that isn't pipelined follows them.
-        file.set_pipelined(False)
-        file.write(chunk[-1:])
+    for chunk in chunks:
+        with _disconnect_after(channel.get_transport(), channel.gettimeout()):
+            file.set_pipelined(True)
+            file.write(chunk[:-1])
+            # The results of pipelined writes are checked only if a write that isn't pipelined follows them.
+            file.set_pipelined(False)
+            file.write(chunk[-1:])
+    # Some servers store the file only when it is closed, and `SFTPFile.close` ignores their response.
+    paramiko.BufferedFile.close(file)
+    file.sftp._request(paramiko.sftp.CMD_CLOSE, file.handle)  # noqa: SLF001
+
+
+def rename_sftp_file(sftp: Any, source: str, target: str) -> None:
+    """Rename a file over `target`, which is never deleted first, because a crash would then leave no file at all."""
+    try:
+        sftp.posix_rename(source, target)
+    except TimeoutError:
+        raise
+    except OSError:
+        try:
+            sftp.rename(source, target)
+        except OSError as exc:
+            raise OSError(
+                f"Renaming the upload failed ({exc}). If the server lacks the posix-rename extension, it can't"
+                " replace a file atomically, so use a new file name for each export"
+            ) from None
 
 
 def _load_host_keys(client: Any, files: list[Path]) -> None:
