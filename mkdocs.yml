@@ -45,6 +45,7 @@ nav:
       - dbt targets and versions: dbt-relations.md
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md
+      - Export a table: exporter.md
   - Write rules:
       - Exports and allowlists: exports.md
       - Masking and row filters: masking.md
@@ -82,7 +83,6 @@ nav:
       - Run a node: operate.md
       - Kubernetes: kubernetes.md
       - Workload identity: workloads.md
-      - Separate exporter job: exporter.md
       - Remote access: remote-access.md
       - Troubleshooting: troubleshooting.md
       - Backup and recovery: recovery.md

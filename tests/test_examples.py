@@ -108,8 +108,6 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
         ("dbt/clinic/seeds/schema.yml", "dbt.md"),
         ("dbt/definitions.py", "dbt.md"),
         ("dbt-command/macros/require_comity.sql", "dbt-command.md"),
-        ("exporter/exporter/export.py", "exporter.md"),
-        ("exporter/exporter/export_dbt.py", "exporter.md"),
         ("exporter/dbt/clinic/models/vendor.sql", "exporter.md"),
         ("partners/institute/survival.py", "share-data.md"),
     ],

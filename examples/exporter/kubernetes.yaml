@@ -19,7 +19,15 @@ spec:
           containers:
             - name: exporter
               image: registry.example/exporter:1.0
-              command: [python, export.py]
+              command:
+                - comity
+                - export
+                - exports/vendor
+                - --from=$(STAGING_URL)/vendor.parquet
+                - --source-asset=staging/vendor
+                - --to=$(OUTBOUND_URL)/vendor.parquet
+                - --list=lists/withdrawals=$(WITHDRAWALS_URL)
+                - --id-column=patient_id
               env: [{name: COMITY_OUTAGE_WAIT_S, value: "900"}]
               envFrom:
                 - configMapRef: {name: comity-worker}

@@ -4,6 +4,7 @@
 source "$(dirname "$0")/../common.sh"
 
 export STAGING_URL=$PWD/staging OUTBOUND_URL=$PWD/outbound WITHDRAWALS_URL=$PWD/withdrawals.csv
+mkdir exporter outbound
 run comity init clinic.example --address none
 sed -i '/^\[workers\]/,$d' node/node.toml
 printf '[workers]\nlisten = "127.0.0.1:%s"\n' "$(free_port)" >>node/node.toml
@@ -22,7 +23,8 @@ as_worker() (
     organization=$1 run "${@:2}"
 )
 as_worker pipeline dagster asset materialize -f definitions.py --select '*'
-as_worker exporter python export.py
+as_worker exporter comity export exports/vendor --from "$STAGING_URL/vendor.parquet" --source-asset staging/vendor \
+    --to "$OUTBOUND_URL/vendor.parquet" --list lists/withdrawals="$WITHDRAWALS_URL" --id-column patient_id
 
 run python -c "import pandas; print(pandas.read_parquet('outbound/vendor.parquet'))"
 run comity node doctor | grep export_writers

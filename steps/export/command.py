@@ -16,7 +16,6 @@ from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryReq
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.steps.enforcement.column_names import find_matching_columns
-from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.evidence.measurement import measure_code
 from comity.steps.exec.work_folder import open_private_folder
 from comity.steps.export.destinations import UploadedFile, require_reachable, upload_file
@@ -305,10 +304,11 @@ def _has_table_suffix(location: str) -> bool:
 
 
 def _select_id_column(entry: ListImport, names: list[str]) -> str:
-    matches = find_matching_columns(names, entry.id_column) if entry.id_column else names
+    matches = find_matching_columns(names, entry.id_column)
     if len(matches) != 1:
+        # The names aren't shown, because a file without a header has an ID in their place.
         raise ConfigError(
-            f"Pass the column that contains the IDs in {entry.asset} as --id-column. The list has the columns"
-            f" {format_column_names(names)}."
+            f"The source of {entry.asset} has no column {entry.id_column!r}. Check --id-column, and that the"
+            " file starts with a header row."
         )
     return matches[0]

@@ -287,7 +287,7 @@ def test_bypassing_pipeline_gets_no_unlisted_column_to_bucket(study, exporter):
 
     without_govern = build_pipeline_script("table['ward'] = table.name", is_governed=False)
     assert_succeeded(exporter.run_as_pipeline(without_govern))
-    assert_failed(exporter.run(), "ReadRefused")
+    assert_failed(exporter.run(), "Nothing was sent")
     direct_upload = DIRECT_UPLOAD.replace("partner_export", "exports/vendor")
     assert_failed(exporter.run_as_pipeline(direct_upload), "outside_of_token")
     assert_failed(exporter.run_as_pipeline(read_guide("Check the setup", "python")), "PermissionError")

@@ -3,7 +3,6 @@
 Storage permissions are tested in `tests/neighbours/test_exporter_buckets.py`, and Kubernetes in `test_cluster.py`.
 """
 
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -94,9 +93,12 @@ def test_permit_is_applied_even_if_source_claims_to_derive_from_export(example, 
 def test_faulty_source_is_refused_before_anything_is_written(example, outbound, script, code):
     example.run_as_pipeline(script)
 
-    with pytest.raises(comity.StepError) as refused:
-        example.export()
-    assert code in refused.value.codes
+    assert code in example.list_refusal_codes()
+    assert not outbound.exists()
+
+
+def test_pipeline_cannot_run_the_export_itself(example, outbound):
+    assert example.list_refusal_codes("pipeline") == ["outside_of_token"]
     assert not outbound.exists()
 
 
@@ -112,7 +114,6 @@ def warehouse(example, monkeypatch):
     """Give each job its PostgreSQL login, and yield the administrator's cursor."""
     use_forked_dbt(monkeypatch)
     monkeypatch.setenv("PATH", str(Path(DBT).parent), prepend=":")
-    monkeypatch.syspath_prepend(example.directory / "exporter")
     with run_postgresql("UTC") as url, closing(psycopg2.connect(url.replace("+psycopg2", ""))) as connection:
         connection.autocommit, cursor, host = True, connection.cursor(), connection.info.host
         cursor.execute("create role pipeline login; create schema staging authorization pipeline")
@@ -120,7 +121,6 @@ def warehouse(example, monkeypatch):
         example.variables["pipeline"] |= {"PGHOST": host, "PGDATABASE": "postgres"}
         example.variables["exporter"]["WAREHOUSE_URL"] = f"postgresql://exporter@/postgres?host={host}"
         yield cursor
-    sys.modules.pop("export", None)
 
 
 def test_dbt_model_is_exported_through_read_only_login_until_it_is_changed(example, outbound, warehouse):
@@ -130,11 +130,9 @@ def test_dbt_model_is_exported_through_read_only_login_until_it_is_changed(examp
     (project / "job.py").write_text((project / "definitions.py").read_text() + MATERIALIZE)
     example.run("pipeline", "dbt/job.py")
 
-    example.run("exporter", "exporter/export_dbt.py")
+    assert example.export(heading="Export a dbt model")["source_asset"] == "staging/vendor"
     assert_permit_applied(outbound.read_bytes())
 
     warehouse.execute("update staging.vendor set ward = name")
-    with pytest.raises(comity.ReadRefused) as refused:
-        example.run("exporter", "exporter/export_dbt.py")
-    assert "content_changed" in refused.value.codes
+    assert "content_changed" in example.list_refusal_codes(heading="Export a dbt model")
     assert_permit_applied(outbound.read_bytes())

@@ -5,7 +5,6 @@ import subprocess
 import pytest
 import s3fs
 
-import comity
 from exporter_example import (
     EMAILS_IN_WARD,
     assert_permit_applied,
@@ -36,12 +35,8 @@ def test_only_exporter_writes_to_outbound_bucket(tmp_path, monkeypatch):
 
         for is_governed, code in ((False, "content_changed"), (True, "personal_kept")):
             example.run_as_pipeline(build_pipeline_script(EMAILS_IN_WARD, is_governed=is_governed))
-            with pytest.raises(comity.StepError) as refused:
-                example.export()
-            assert code in refused.value.codes
-        with pytest.raises(comity.StepError) as refused:
-            example.run("pipeline", "exporter/export.py")
-        assert "outside_of_token" in refused.value.codes
+            assert code in example.list_refusal_codes()
+        assert example.list_refusal_codes("pipeline") == ["file_unusable"]
         write = read_guide("Check the setup", "python")
         example.run_as_pipeline(write.replace("outbound", "staging"))
         for bucket in ("outbound", "lists"):

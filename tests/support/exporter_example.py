@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import runpy
 import shlex
 import shutil
@@ -10,10 +11,12 @@ from collections.abc import Generator
 from contextlib import chdir, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 
 from comity.node.node_dir.config import read_config, write_config
+from command_line import run_comity
 from kubernetes_organizations import read_blocks
 from ports import find_free_ports
 from released_pipeline import override_environment
@@ -66,8 +69,14 @@ class ExporterExample:
         (folder / "job.py").write_text(code)
         self.run("pipeline", f"{folder.name}/job.py")
 
-    def export(self) -> None:
-        self.run("exporter", "exporter/export.py")
+    def export(self, worker: str = "exporter", heading: str = "Run the exporter", status: int = 0) -> Any:
+        """Run the command under a heading of the guide, and return its JSON report."""
+        with override_environment(self.variables[worker]), chdir(self.directory):
+            command = os.path.expandvars(read_guide(heading, "sh").replace("\\\n", ""))
+            return run_comity(*shlex.split(command)[1:], "--json", status=status).json
+
+    def list_refusal_codes(self, worker: str = "exporter", heading: str = "Run the exporter") -> list[str]:
+        return [cause["code"] for cause in self.export(worker, heading, status=1)["causes"]]
 
 
 @contextmanager
@@ -75,6 +84,7 @@ def run_exporter_example() -> Generator[ExporterExample]:
     """Start the example's node. The jobs use local directories, unless the test changes their variables."""
     with run_study_harness() as harness:
         directory = shutil.copytree(EXAMPLE, harness.place / "example")
+        (directory / "outbound").mkdir()
         node = StudyMember("clinic.example", harness.place / "node")
         with chdir(directory):
             node.comity("init", node.name, "--address", "none")

@@ -30,8 +30,9 @@ class Exporter:
         """Add the guide's entries to the policy, and run its commands, which also narrow Dagster's scope."""
         clinic = self.clinic
         self._install_minio()
-        image = shutil.copytree(EXAMPLE / "exporter", clinic.directory / "exporter")
-        (image / "Dockerfile").write_text("FROM dagster:current\nWORKDIR /app\nCOPY export.py .\n")
+        image = clinic.directory / "exporter"
+        image.mkdir()
+        (image / "Dockerfile").write_text("FROM dagster:current\nWORKDIR /app\n")
         clinic.cluster.build_image("exporter:1.0", image)
 
         values, entries = clinic.read_values(), read_guide("Define the export", "toml")

@@ -8,7 +8,7 @@ from comity.dagster_bridge import govern
 
 
 class ParquetIOManager(dg.ConfigurableIOManager):
-    """Stores tables as Parquet, because the exporter must never load a pickle from the pipeline."""
+    """Stores tables as Parquet, which the exporter can read without running any of the pipeline's code."""
 
     url: str
 

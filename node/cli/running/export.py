@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -46,10 +48,7 @@ _LIST_HELP: Final = (
     "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
     " Can be repeated."
 )
-_ID_COLUMN_HELP: Final = (
-    "The column that contains a list's IDs, unless the list has only one. Pass it once, or once for each"
-    " --list."
-)
+_ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, or once for each --list."
 
 
 @register_command(
@@ -138,10 +137,8 @@ def export(  # one parameter per option
     )
     if bundle is not None:
         _require_bundle_path(bundle)
-    # Unwind as for Ctrl-C, so that a scheduler's termination also removes staged and partly uploaded files.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     error: StepError | None = None
-    with show_progress("starting", as_json=at.as_json) as progress:
+    with _interrupt_on_termination(), show_progress("starting", as_json=at.as_json) as progress:
         job = Export(options, progress.update)
         try:
             job.run()
@@ -152,12 +149,22 @@ def export(  # one parameter per option
     _report_delivery(job, bundle, as_json=at.as_json)
 
 
+@contextmanager
+def _interrupt_on_termination() -> Generator[None]:
+    """Treat SIGTERM like Ctrl-C, so that a job that its scheduler stops removes its temporary files."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
 def _parse_lists(lists: list[str], id_columns: list[str]) -> list[ListImport]:
     from comity.steps.export.command import ListImport
 
-    if id_columns and (not lists or len(id_columns) not in (1, len(lists))):
-        raise ConfigError("Pass --id-column once for all lists, or once for each --list.")
-    columns = id_columns if len(id_columns) == len(lists) else (id_columns or [""]) * len(lists)
+    columns = id_columns * len(lists) if lists and len(id_columns) == 1 else id_columns
+    if len(columns) != len(lists):
+        raise ConfigError("Each --list needs an --id-column. Pass one for all lists, or one for each list.")
     imports: list[ListImport] = []
     for entry, column in zip(lists, columns, strict=True):
         asset, _, source = entry.partition("=")
