@@ -79,8 +79,11 @@ class FileUrl:
 
     @property
     def display(self) -> str:
-        """The address for records and messages. It includes the endpoint, since bucket names are unique per server."""
-        return f"{self.address} (endpoint {self.endpoint})" if self.endpoint else self.address
+        """The address for records and messages.
+
+        A bucket's name is unique only on its server, so a configured endpoint is shown as `s3://BUCKET@HOST/KEY`.
+        """
+        return f"s3://{self.authority}@{self.endpoint}{self.path}" if self.endpoint else self.address
 
     @property
     def file_format(self) -> Literal["csv", "parquet"]:
