@@ -250,6 +250,10 @@ class ExportPiiScanner:
             if name in table.column_names:
                 self._searches[name].add(table.column(name))
 
+    @property
+    def has_certain_findings(self) -> bool:
+        return any(search.has_certain_findings for search in self._searches.values())
+
     def get_findings(self) -> ContactFindings:
         return {name: kinds for name in self.names if (kinds := self._searches[name].count_findings())}
 

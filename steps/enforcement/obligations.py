@@ -53,6 +53,7 @@ class RestrictedTable:
 
     Attributes:
         withheld: the counts of removed rows. Each row is counted once, under the first obligation that removes it.
+            For a table in batches, the counts are complete only after the last batch has been read.
         value: the restricted table converted back to the input's Python type, if the caller requested that. If nothing
             had to change, this is the input object itself.
         columns_emptied: the withheld columns that are written as nulls to match an IO manager's existing table.
@@ -60,7 +61,7 @@ class RestrictedTable:
 
     table: Table
     columns_withheld: tuple[str, ...]
-    withheld: tuple[WithheldData, ...]
+    withheld: Sequence[WithheldData]
     value: Any = None
     columns_emptied: tuple[str, ...] = ()
 

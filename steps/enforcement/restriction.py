@@ -55,7 +55,7 @@ from comity.steps.tables.arrow import (
     redact_errors,
     validate_column_names,
 )
-from comity.steps.tables.batches import BatchedTable, get_batch_source, read_first_batches
+from comity.steps.tables.batches import BatchedTable, get_batch_source, read_first_batches, resume_batches
 from comity.steps.tables.category_order import list_ordered_leaves
 from comity.steps.tables.duckdb_types import read_type_markers
 from comity.steps.tables.formats import build_unwritable_error
@@ -116,21 +116,42 @@ def restrict_table(
     obligations = resolve_count_obligations(first[0].column_names, permitted)
     masker = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obligation in obligations for name in obligation.columns}
-    columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
+    needs_group_sizes = any(obligation.code == MIN_GROUP_ROWS for obligation in obligations)
     layout = read_layout(first[0].schema)
     has_new_layout = layout is not None and not layout.is_stored
     has_fragile_order = _may_lose_category_order(first[0].schema, permitted)
-    if has_fragile_order or has_new_layout or (columns_to_count and not source.is_rereadable):
+    if has_fragile_order or has_new_layout or (needs_group_sizes and not source.is_rereadable):
         # Ordered categories and index labels depend on all rows, and a reader can be consumed only once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
-    if not columns_to_count:
-        return _restrict_in_batches(map(masker, chain(first, rest)), permitted, GroupSizeFilter([]))
     require_count_columns(first[0].column_names, obligations)
+    if not needs_group_sizes:
+        return _restrict_in_one_pass(resume_batches(first, rest), permitted, masker, obligations)
     del first, rest
     # The report lists the rows removed by filters, then by minimum group sizes. It is based on this first pass only.
+    columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     groups = count_groups(map(masker, source.read(columns_to_count)), obligations)
-    groups.withheld[:0] = masker.withheld
-    return _restrict_in_batches(map(masker, source.read(None)), permitted, groups)
+    withheld = (*masker.withheld, *groups.withheld)
+    return _restrict_in_batches(map(masker, source.read(None)), permitted, groups, withheld)
+
+
+def _restrict_in_one_pass(
+    tables: Iterable[Table],
+    permitted: PermittedOutput,
+    masker: BatchMasker,
+    obligations: Sequence[CountObligation],
+) -> RestrictedTable:
+    """Apply a permit without a minimum group size lazily, counting the removed rows as the batches are read."""
+    groups = GroupSizeFilter(obligations)
+    withheld: list[WithheldData] = []
+
+    def iter_masked_batches() -> Iterator[Table]:
+        for table in map(masker, tables):
+            groups.add_batch(table)
+            yield table
+        groups.select_allowed_groups()
+        withheld.extend((*masker.withheld, *groups.withheld))
+
+    return _restrict_in_batches(iter_masked_batches(), permitted, groups, withheld)
 
 
 @redact_errors
@@ -219,7 +240,10 @@ def _may_lose_category_order(schema: Any, permitted: PermittedOutput) -> bool:
 
 
 def _restrict_in_batches(
-    tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
+    tables: Iterable[Table],
+    permitted: PermittedOutput,
+    groups: GroupSizeFilter,
+    withheld: Sequence[WithheldData],
 ) -> RestrictedTable:
     """Apply a permit to a table's batches lazily, given the group sizes from an earlier pass over the table.
 
@@ -227,7 +251,7 @@ def _restrict_in_batches(
     last batch, the returned iterator raises an error in either of these cases:
 
     - A group turned out to be below the permit's minimum size.
-    - The table is an export, and PII was found in a text column.
+    - The table is an export, and PII was found in a text column. No batch is returned once a finding is certain.
     """
     rest = iter(tables)
     head = next(rest)
@@ -246,7 +270,8 @@ def _restrict_in_batches(
                 groups.drop_person_columns(filtered_batch), permitted
             )
             search.add_batch(filtered_batch)
-            yield filtered_batch
+            if not search.has_certain_findings:
+                yield filtered_batch
         search.require_no_pii()
         recount.select_allowed_groups()
         if recount.withheld:
@@ -258,7 +283,7 @@ def _restrict_in_batches(
             )
 
     return RestrictedTable(
-        BatchedTable(example.schema, iter_permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
+        BatchedTable(example.schema, iter_permitted_batches()), tuple(sorted(removed)), withheld
     )
 
 

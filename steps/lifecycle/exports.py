@@ -367,11 +367,11 @@ def report_table_columns(
         return value
     # These modules import pandas, which a step without a table, such as a dbt step, doesn't need.
     from comity.steps.tables.column_shapes import compute_column_shapes
-    from comity.steps.tables.column_values import tee_table
+    from comity.steps.tables.column_values import tee_first_batches, tee_table
 
     undecided = output.find_columns_to_profile(names)
     if undecided:
-        readable, replacement = tee_table(value)
+        readable, replacement = tee_table(value, tee_first_batches)
         table, value = table if readable is value else describe(readable), replacement
     report(ReturnedColumns(output.asset, names, compute_column_shapes(table, undecided) if undecided else []))
     return value

@@ -559,9 +559,7 @@ class StepLifecycle:
             return value
         if not detector.needs_comparison(output.asset):
             return value
-        from comity.steps.tables.column_values import tee_table
-
-        table, value = tee_table(value)
+        table, value = detector.tee_output(output, spec, value)
         if copies := detector.find_new_copies(output, spec, describe(table)):
             self._request_second_decision([*detector.copies, *copies])
             detector.refresh(self.response)

@@ -400,13 +400,14 @@ def _require_size_within_limit(size: int, bounds: ReadLimits) -> None:
         )
 
 
-def select_float_columns(table: Table) -> dict[str, Any]:
-    """Return a table's floating-point columns by name, including those that are dictionary-encoded."""
-    columns: dict[str, Any] = {}
-    for field, column in zip(table.schema, table.columns, strict=True):
-        if pa.types.is_floating(field.type.value_type if pa.types.is_dictionary(field.type) else field.type):
-            columns[field.name] = column
-    return columns
+def get_float_types(schema: Any) -> dict[str, Any]:
+    """Return the types of a table's floating-point columns by name, including those that are dictionary-encoded."""
+    types: dict[str, Any] = {}
+    for field in schema:
+        kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+        if pa.types.is_floating(kind):
+            types[field.name] = kind
+    return types
 
 
 def get_column_names(table: Any) -> list[str]:

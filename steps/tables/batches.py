@@ -161,15 +161,26 @@ def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[T
     return first, None
 
 
+def resume_batches(first: list[Table], rest: Iterable[Table]) -> Iterator[Table]:
+    """Yield the batches in `first` and then those in `rest`. `first` is emptied, so that its memory is released."""
+    first.reverse()
+    while first:
+        yield first.pop()
+    yield from rest
+
+
+def to_batches(table: Table | BatchedTable) -> BatchedTable:
+    return (
+        table
+        if isinstance(table, BatchedTable)
+        else BatchedTable(table.schema, _iter_table_batches(table, None))
+    )
+
+
 def to_batches_if_large(table: Table | BatchedTable) -> BatchedTable | None:
     """Return a table as a `BatchedTable` if it is large, or `None` if it is small."""
-    if isinstance(table, BatchedTable):
-        return table
-    return (
-        BatchedTable(table.schema, _iter_table_batches(table, None))
-        if measure_table_bytes(table) >= LARGE_TABLE_BYTES
-        else None
-    )
+    is_large = isinstance(table, BatchedTable) or measure_table_bytes(table) >= LARGE_TABLE_BYTES
+    return to_batches(table) if is_large else None
 
 
 def collect_table(table: Table | BatchedTable) -> Table:
@@ -192,7 +203,7 @@ def convert_step_output(value: object) -> Table | BatchedTable:
     first, rest = read_first_batches(source.read(None))
     if rest is None:
         return pa.concat_tables(first) if first else convert_to_arrow(value)
-    return BatchedTable(first[0].schema, chain(first, rest))
+    return BatchedTable(first[0].schema, resume_batches(first, rest))
 
 
 @redact_errors
@@ -231,14 +242,15 @@ def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> I
         yield pa.concat_tables(group)
 
 
-def iter_even_batches(tables: Iterable[Table]) -> Iterator[Table]:
-    """Re-split batches so that each has exactly `EVEN_BATCH_ROWS` rows, except possibly the last."""
+def iter_even_batches(tables: Iterable[Table], size: int = 0) -> Iterator[Table]:
+    """Re-split batches so that each but the last has `size` rows, which defaults to `EVEN_BATCH_ROWS`."""
+    size = size or EVEN_BATCH_ROWS
     pending: list[Table] = []
     rows = 0
     for table in tables:
         at = 0
-        while table.num_rows - at >= EVEN_BATCH_ROWS - rows:
-            needed = EVEN_BATCH_ROWS - rows
+        while table.num_rows - at >= size - rows:
+            needed = size - rows
             yield pa.concat_tables([*pending, table.slice(at, needed)])
             at, pending, rows = at + needed, [], 0
         if at < table.num_rows:

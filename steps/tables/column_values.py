@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -24,7 +24,13 @@ from comity.steps.tables.arrow import (
     redact_errors,
     replace_view_types,
 )
-from comity.steps.tables.batches import get_batch_source, read_first_batches
+from comity.steps.tables.batches import (
+    get_batch_source,
+    iter_even_batches,
+    read_first_batches,
+    read_next_batch,
+    resume_batches,
+)
 from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, convert_to_kind, get_table_kind_for_class
 from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame, is_spark_class, is_table
@@ -144,12 +150,16 @@ def _convert_rows_to_frame(rows: Any) -> Any:
 
 
 @redact_errors
-def tee_table(value: Any) -> tuple[object, object]:
+def tee_table(
+    value: Any, tee_reader: Callable[[Any], tuple[object, object]] | None = None
+) -> tuple[object, object]:
     """Return two tables with the same content as `value`: the first to inspect, and the second to write.
 
     This is needed because some tables can be read only once, namely an Arrow batch reader and a DuckDB relation that
-    reads from such a reader.
+    reads from such a reader. A batch reader is loaded into memory, unless `tee_reader` is given to handle it.
     """
+    if is_batch_reader(value) and tee_reader is not None:
+        return tee_reader(value)
     if is_batch_reader(value):
         table = value.read_all()
         return table, table.to_reader()
@@ -162,8 +172,47 @@ def tee_table(value: Any) -> tuple[object, object]:
         is_batch_reader(part) or is_duckdb_relation(part) for part in value.values()
     ):
         return value, value
-    pairs = {name: tee_table(part) for name, part in value.items()}
+    pairs = {name: tee_table(part, tee_reader) for name, part in value.items()}
     return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
+
+
+def tee_first_batches(reader: Any) -> tuple[object, object]:
+    """Return a table with a reader's first batches, up to `LARGE_TABLE_BYTES`, and a reader over all rows."""
+    first, rest = read_first_batches(_iter_stream_batches(reader))
+    table = pa.concat_tables([reader.schema.empty_table(), *first])
+    return table, table.to_reader() if rest is None else _to_reader(
+        reader.schema, resume_batches(first, rest)
+    )
+
+
+def tee_in_parts(reader: Any, rows: int, check: Callable[[Any], None]) -> tuple[object, object]:
+    """Return a table with a reader's first `rows` rows, and a reader over all rows.
+
+    The new reader passes each later part of that size to `check`, before it returns any of that part's rows.
+    """
+    parts = iter_even_batches(_iter_stream_batches(reader), rows)
+    table = next(parts, reader.schema.empty_table())
+
+    def iter_checked_parts() -> Iterator[Any]:
+        for part in parts:
+            check(part)
+            yield part
+
+    if len(table) < rows:
+        return table, table.to_reader()
+    return table, _to_reader(reader.schema, resume_batches([table], iter_checked_parts()))
+
+
+def _iter_stream_batches(reader: Any) -> Iterator[Any]:
+    batches = iter(reader)
+    while (batch := read_next_batch(batches)) is not None:
+        yield pa.Table.from_batches([batch], reader.schema)
+
+
+def _to_reader(schema: Any, tables: Iterable[Any]) -> Any:
+    return pa.RecordBatchReader.from_batches(
+        schema, (batch for table in tables for batch in table.to_batches())
+    )
 
 
 def _iter_query_batches(query: Any) -> Iterator[Any]:

@@ -87,6 +87,11 @@ class PiiScanner:
             for rows in _iter_blocks(cells):
                 self._search(TextBytes(rows))
 
+    @property
+    def has_certain_findings(self) -> bool:
+        """Whether there is a finding that later rows can't change. Card numbers count only as a share of all rows."""
+        return any(self._values.values())
+
     def count_findings(self) -> dict[ContactKind, int]:
         """Return the number of distinct values found for each kind of contact data, capped at `FINDINGS_MAX`."""
         counts: dict[ContactKind, int] = {kind: len(values) for kind, values in self._values.items()}

@@ -33,6 +33,7 @@ from comity.steps.tables.batches import (
     collect_table,
     iter_row_groups,
     read_next_batch,
+    resume_batches,
     to_batches_if_large,
 )
 from comity.steps.tables.category_order import cast_categories_to_enums
@@ -58,14 +59,14 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO, group_rows: int = 0
     cast_group = redact_errors(cast_to_schema)
     try:
         row_groups = iter_row_groups(table.tables, group_rows or ROW_GROUP_ROWS, ROW_GROUP_BYTES)
-        first = next(row_groups, None)
-        if first is None:
-            # A table without rows still gets one row group.
-            first = pa.Table.from_batches([], table.schema)
-        schema = build_file_schema(table.schema, first)
+        # A table without rows still gets one row group.
+        first = [next(row_groups, pa.Table.from_batches([], table.schema))]
+        schema = build_file_schema(table.schema, first[0])
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
-            for group in chain([first], row_groups):
+            for group in resume_batches(first, row_groups):
                 writer.write_table(cast_group(group, schema), row_group_size=ROW_GROUP_ROWS)
+                # Release this group's memory before the next one is collected.
+                del group
     except pa.ArrowException:
         raise build_write_error(pa.Table.from_batches([], table.schema), "parquet") from None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import os
 import stat
 from collections import deque
@@ -91,12 +92,19 @@ class LargeFile:
 
     @property
     def data(self) -> bytes:
-        """The file's entire contents, read into memory.
+        """The file's entire contents, read into memory and hashed again, so that they are exactly the verified bytes.
 
         Raises:
-            OSError: if the file can't be read or was modified.
+            OSError: if the file is too large, can't be read, or was modified.
         """
-        return self.opened.open_view().read()
+        if self.size > FILE_BYTES_MAX:
+            raise OSError(f"the file exceeds the limit of {FILE_BYTES_MAX} bytes")
+        buffer = io.BytesIO()
+        create_copy_writer(self.opened)(buffer)
+        data = buffer.getvalue()
+        if compute_salted_digest(hashlib.sha256(data).hexdigest(), self.salt) != self.digest:
+            raise OSError("the file was modified after it was verified")
+        return data
 
 
 F = TypeVar("F", InMemoryFile, LargeFile)

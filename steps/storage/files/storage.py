@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import secrets
 import time
 from collections.abc import Iterator, Mapping
@@ -25,7 +26,6 @@ from comity.protocol.exchange.sealing import (
 )
 from comity.protocol.exchange.sidecar import replace_sidecar_salt
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit, wrap_arrow_table
-from comity.steps.enforcement.column_names import find_replaced_columns, resolve_count_obligations
 from comity.steps.enforcement.obligations import (
     has_value_obligations,
     is_withholding_data,
@@ -42,7 +42,6 @@ from comity.steps.storage.disk.asset_folder import (
     read_file,
     read_own_version,
     read_sidecar,
-    read_version_into_memory,
     require_no_alias,
 )
 from comity.steps.storage.disk.large_files import (
@@ -100,7 +99,7 @@ class PreparedFile:
         restricted: a description of the data that was removed from a file that the step wrote directly.
         sealed: the header and key with which to encrypt the staged file.
         salt: the salt for the file's digest, or empty for an unsalted digest.
-        float_columns: the float columns of a table that was converted to CSV, whose text doesn't show their precision.
+        float_types: the float columns of a table that was converted to CSV, whose text doesn't show their precision.
     """
 
     data: bytes
@@ -110,7 +109,7 @@ class PreparedFile:
     restricted: RestrictedTable | None = None
     sealed: tuple[SealedFileHeader, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
-    float_columns: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False, compare=False)
+    float_types: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False, compare=False)
 
     @property
     def unsealed_salt(self) -> bytes:
@@ -288,13 +287,12 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             require_writable_path(self.get_path(slot))
 
     def prepare(self, table: Table | BatchedTable) -> PreparedFile:
-        from comity.steps.tables.arrow import select_float_columns, serialize_table
+        from comity.steps.tables.arrow import serialize_table
         from comity.steps.tables.batches import collect_table, to_batches_if_large
         from comity.steps.tables.parquet_batches import write_large_parquet
 
         if self.file_format == "csv":
-            whole = collect_table(table)
-            return PreparedFile(serialize_table(whole, "csv"), float_columns=select_float_columns(whole))
+            return _prepare_csv(table)
         if (large := to_batches_if_large(table)) is not None:
             return PreparedFile(b"", stream_writer=partial(write_large_parquet, large))
         return PreparedFile(serialize_table(collect_table(table), self.file_format))
@@ -465,7 +463,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        from comity.steps.tables.arrow import pa, summarize_csv, validate_column_names
+        from comity.steps.tables.arrow import validate_column_names
+        from comity.steps.tables.csv_batches import CsvTable
         from comity.steps.tables.parquet_batches import ParquetTable
         from comity.steps.tables.subjects import collect_subjects
 
@@ -473,34 +472,21 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         data, large, adopted = staged.prepared.data, staged.large, staged.prepared.adopted
         if staged.prepared.permit_violation is not None:
             raise staged.prepared.permit_violation
-        subjects = None
+        subjects = schema = None
+        file = large.opened if large is not None else data
         if self.file_format == "csv":
-            header = summarize_csv(data, ()).names if permitted.obligations else ()
-            needed_columns = {
-                *(
-                    name
-                    for group_rule in resolve_count_obligations(header, permitted)
-                    for name in group_rule.columns
-                ),
-                *find_replaced_columns(header, permitted),
-                *declared.partition_filter,
-                declared.subject,
-            }
-            summary = summarize_csv(data, needed_columns, adopted=adopted)
-            result = TableToCheck(summary.names, lambda columns: [summary.selected.select(columns)])
-            schema, rows = None, summary.rows
-            if (ids := staged.prepared.float_columns.get(declared.subject)) is not None:
-                subjects = collect_subjects(
-                    declared.subject, result.names, lambda names: [pa.table([ids], names)]
-                )
+            cells = CsvTable(file, adopted=adopted)
+            result = TableToCheck(cells.columns, cells.iter_column_batches)
+            count_rows = cells.count_rows
+            if declared.subject in staged.prepared.float_types:
+                read_ids = partial(cells.iter_column_batches, floats=staged.prepared.float_types)
+                subjects = collect_subjects(declared.subject, result.names, read_ids)
                 declared = replace(declared, subject="")
         else:
-            table = ParquetTable(large.opened if large is not None else data)
-            result, schema, rows = (
-                TableToCheck(table.columns, table.iter_column_batches),
-                table.schema,
-                len(table),
-            )
+            table = ParquetTable(file)
+            result = TableToCheck(table.columns, table.iter_column_batches)
+            schema = table.schema
+            count_rows = partial(len, table)
             validate_column_names(result.names)
             if adopted:
                 for _ in table.iter_batches():
@@ -508,7 +494,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                     pass
         names = require_within_permit(result, permitted)
         subjects = validate_declared_columns(result, schema, declared) or subjects
-        content = replace(self.measure_staged(staged), rows=rows, columns=names, subjects=subjects)
+        content = replace(self.measure_staged(staged), rows=count_rows(), columns=names, subjects=subjects)
         return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))
 
     def measure_staged(self, staged: StagedFile) -> MeasuredVersion:
@@ -553,7 +539,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[FormattedFile]:
         path = self.get_path(slot)
         recovered = self.asset_folder.commit_pending(path)
-        file = self._read_version_file(path)
+        file = read_own_version(path)
         if file is None:
             raise FileMissingError(
                 f"There is no file for {description} at {path} yet. Materialize the asset, or wait for its step to"
@@ -567,12 +553,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             # Check this before querying the node, because a running writer may get its record only after the node
             # responds.
             is_abandoned = has_writer_exited(staging_path, time.time())
-            file = self._read_version_file(staging_path)
+            file = read_own_version(staging_path)
             if file is not None:
                 yield FormattedFile(file, self.file_format, is_abandoned).as_version(str(staging_path), b"")
-
-    def _read_version_file(self, path: Path) -> VersionFile | None:
-        return read_version_into_memory(path) if self.file_format == "csv" else read_own_version(path)
 
     def commit_recovered_version(
         self, slot: AssetPartition, staged: StoredVersion[FormattedFile], sidecar: bytes
@@ -606,6 +589,19 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if staged.content.is_abandoned:
             with contextlib.suppress(OSError):
                 delete_staged(staged.content.file.path)
+
+
+def _prepare_csv(table: Table | BatchedTable) -> PreparedFile:
+    from comity.steps.tables.arrow import get_float_types
+    from comity.steps.tables.batches import to_batches, to_batches_if_large
+    from comity.steps.tables.csv_batches import write_large_csv
+
+    float_types = get_float_types(table.schema)
+    if (large := to_batches_if_large(table)) is not None:
+        return PreparedFile(b"", stream_writer=partial(write_large_csv, large), float_types=float_types)
+    file = io.BytesIO()
+    write_large_csv(to_batches(table), file)
+    return PreparedFile(file.getvalue(), float_types=float_types)
 
 
 def read_written_cells(file: OpenFile | bytes, file_format: FileFormat) -> Any:

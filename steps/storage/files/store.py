@@ -38,6 +38,7 @@ from comity.steps.storage.interfaces import (
     StoredVersion,
     WrittenFile,
     describe_asset_partition,
+    translate_disk_errors,
 )
 from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, Store, validate_retained_versions
 from comity.steps.tables.formats import FORMATS, FileFormat
@@ -176,7 +177,10 @@ class Files(Store):
 
         content, file = found.content, found.content.plaintext
         if isinstance(file, LargeFile):
-            return ParquetTable(file.opened)
+            if content.file_format == "parquet":
+                return ParquetTable(file.opened)
+            with translate_disk_errors(f"Cannot read {file.path}"):
+                file = InMemoryFile(file.path, file.data, file.digest)
         is_large = content.file_format == "parquet" and file.size >= LARGE_FILE_BYTES
         if is_large and content.decrypted is not None and not partners:
             return ParquetTable(file.data)
