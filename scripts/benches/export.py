@@ -1,4 +1,4 @@
-"""Measure whole commands that export a Parquet file, with one pseudonymized column and one text column to scan.
+"""Measure whole `comity export` commands on a Parquet file, with one pseudonymized column and one text column to scan.
 
 The baseline is a process that applies the same restrictions in handwritten DuckDB SQL. It computes the same kind of
 pseudonym (HMAC-SHA256), and searches the text with one regular expression. Comity's CPU time includes its node.
@@ -27,14 +27,7 @@ ENTRY: Final = (
     'outgoing\nkeep = ["ward", "days", "amount", "note"]\nwithhold = ["email"]\npseudonymize = ["id"]'
 )
 RUN_SQL: Final = "import sys, duckdb; duckdb.sql('set enable_progress_bar = false'); duckdb.sql(sys.argv[1])"
-STEP: Final = """
-import sys, comity
-from comity.steps.tables.open_file import OpenFile
-from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
-home, asset, source, target = sys.argv[1:]
-with comity.step(outputs=[comity.Asset(asset, file=target)], home=home, purpose="study") as step:
-    step.write(asset, to_batch_reader(ParquetTable(OpenFile(source))))
-"""
+PROGRAM: Final = Path(sys.executable).with_name("comity")
 SOURCE_SQL: Final = """
 copy (
     select 'C' || (100000000 + n * 7) as id, 'person' || n || '@mail.example' as email,
@@ -90,11 +83,11 @@ def measure_exports(rows: int, rounds: int, formats: Sequence[str]) -> dict[str,
         (folder := own.home.parent / "export").mkdir()
         source = folder / "source.parquet"
         measure_command([sys.executable, "-c", RUN_SQL, SOURCE_SQL.format(rows=rows, source=source)], folder)
-        (folder / "step.py").write_text(STEP)
         for file_format in list(formats) * rounds:
             target = folder / f"vendor.{file_format}"
             sql = BASELINE_SQL.format(source=source, target=target, options=BASELINE_OPTIONS[file_format])
-            export = [sys.executable, folder / "step.py", own.home, f"exports/{file_format}", source, target]
+            export = [PROGRAM, "export", f"exports/{file_format}", "--from", source, "--to", target]
+            export += ["--home", own.home, "--purpose", "study"]
             for name, command, node_pid in (
                 (file_format, export, own.process.pid),
                 (f"{file_format}_duckdb", [sys.executable, "-c", RUN_SQL, sql], None),

@@ -184,7 +184,7 @@ class CsvTable:
 
     def _iter_parts(self) -> Iterator[bytes]:
         """Split the file between rows, and yield each part with the header."""
-        view = io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.open_view()
+        view: Any = io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.open_view()
         read = redact_errors(view.read)
         if self._adopted:
             yield read(-1)
