@@ -19,6 +19,8 @@ class ExportRoute:
     """The absolute path or the URL of the file."""
     is_record_ignored: bool = False
     """Whether the user passed `--unrecorded` although a similar location has a record."""
+    is_gzipped: bool = False
+    """Whether the CSV file is compressed during the upload, so that its bytes differ from the recorded ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +33,6 @@ class DeliveryRequest:
     sha256: str
     """The digest of the uploaded bytes. For a gzipped file, it differs from the version's digest."""
     size: int
-    salt: str = ""
-    """The hex salt of the version's digest, if that digest is salted. The node uses it only to check `sha256`."""
 
 
 @dataclass(frozen=True, slots=True)

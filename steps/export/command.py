@@ -188,7 +188,8 @@ class Export:
             ) from None
         except NodeError as exc:
             raise translate_node_error(ReadRefused, f"Cannot look up {identity.display}", exc) from exc
-        return ExportRoute(identity.display, self._destination.display, is_ignored), inputs
+        destination = self._destination
+        return ExportRoute(identity.display, destination.display, is_ignored, destination.is_gzipped), inputs
 
     def _import_list(self, entry: ListImport, source: Source) -> None:
         """Record a list's IDs, from which the node builds its index. No other column is read into the list."""

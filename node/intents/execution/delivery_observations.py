@@ -10,15 +10,14 @@ from __future__ import annotations
 import secrets
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
+from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse, ExportRoute
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.deliveries import find_delivery, find_route
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.state_rows import DeliveryRow
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, Delivery
-from comity.protocol.bodies.execution import Observation
-from comity.protocol.exchange.sealing import compute_salted_digest
+from comity.protocol.bodies.execution import Content, Observation
 from comity.protocol.limits import INT_MAX, SALT_BYTES
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -43,7 +42,7 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
     if request.destination != route.destination:
         raise _build_error("The version was permitted for a different destination.")
     digest = parse_hex_id(request.sha256, "sha256")
-    if not _matches_content(version, request, digest):
+    if not _matches_content(version.body.content, route, digest, request.size):
         raise _build_error("The hash or size of the uploaded file differs from the version's record.")
     records = [
         _sign_delivery(
@@ -56,13 +55,11 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
     return DeliveryResponse(records[0].hex())
 
 
-def _matches_content(version: Version, request: DeliveryRequest, digest: bytes) -> bool:
+def _matches_content(content: Content, route: ExportRoute, digest: bytes, size: int) -> bool:
     """Compare the uploaded bytes with the record, unless they are gzipped, because the record hashes the plain file."""
-    content = version.body.content
-    if request.destination.lower().endswith(".gz") and content.media_type == "text/csv":
-        return 0 < request.size <= INT_MAX
-    salt = parse_hex_id(request.salt, "salt") if content.salted else b""
-    return (compute_salted_digest(digest.hex(), salt), request.size) == (content.digest.hex(), content.size)
+    if route.is_gzipped and content.media_type == "text/csv":
+        return 0 < size <= INT_MAX
+    return not content.salted and (digest, size) == (content.digest, content.size)
 
 
 def _sign_delivery(core: CoalitionCore, version: Version, delivery: Delivery) -> bytes:

@@ -21,7 +21,6 @@ from comity.node.maintenance.pruning_plan import VALID_VERSIONS_RETAINED
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.history import open_history
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, LOCATION_CHARS_MAX, read_delivery
-from comity.protocol.exchange.sealing import compute_salted_digest
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
 from node_barrier import settle
@@ -136,25 +135,22 @@ def test_report_must_match_the_version_and_its_route(here):
         assert_invalid(north.bridge.confirm_delivery, replace(request, **changes))
     assert list_deliveries(north) == []
 
-    gzipped = record_export(north, route=replace(ROUTE, destination="/out/vendor.csv.gz"))
+    gzipped = record_export(north, route=replace(ROUTE, is_gzipped=True))
     assert_invalid(north.bridge.confirm_delivery, replace(gzipped, size=-1))
     north.bridge.confirm_delivery(replace(gzipped, sha256="1" * 64, size=24))
     assert_invalid(north.bridge.confirm_delivery, replace(gzipped, sha256="2" * 64, size=24))
     assert get_export(north, gzipped.version)["delivery"]["sha256"] == "1" * 64
 
 
-def test_salted_version_needs_its_salt(here):
-    north, salt = create_north(here), b"s" * 32
-    response = request_export(north)
-    start = north.bridge.start_output(StartRequest(response.intent, "released")).start
-    digest = compute_salted_digest(ROWS_DIGEST, salt)
+def test_salted_digest_is_not_accepted_as_the_hash_of_a_file(here):
+    north = create_north(here)
+    intent = request_export(north).intent
+    start = north.bridge.start_output(StartRequest(intent, "released")).start
     version = north.bridge.record_materialization(
-        MaterializationRequest(response.intent, start, "released", digest, 4, "text/csv", salted=True)
+        MaterializationRequest(intent, start, "released", ROWS_DIGEST, 4, "text/csv", salted=True)
     )
     request = DeliveryRequest(version.actuation, ROUTE.destination, ROWS_DIGEST, 4)
-    for wrong in (request, replace(request, sha256=digest), replace(request, salt="0" * 64)):
-        assert_invalid(north.bridge.confirm_delivery, wrong)
-    assert north.bridge.confirm_delivery(replace(request, salt=salt.hex())).record
+    assert_invalid(north.bridge.confirm_delivery, request)
 
 
 def test_delivery_is_confirmed_late_and_survives_maintenance(here, monkeypatch):
