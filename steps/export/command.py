@@ -14,13 +14,13 @@ from comity.node.client import CodedReason, NodeError, NotFoundError, StepReques
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryRequest, ExportRoute
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import has_member_prefix
-from comity.steps.enforcement.column_names import find_matching_columns
+from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.evidence.measurement import measure_code
 from comity.steps.exec.work_folder import open_private_folder
 from comity.steps.export.destinations import UploadedFile, require_reachable, upload_file
 from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
+from comity.steps.export.filter_lists import ListImport
 from comity.steps.export.source import Source, SourceLocation, find_source_record
 from comity.steps.export.staging import ExportLocation, StagedLocation
 from comity.steps.lifecycle.errors import (
@@ -30,7 +30,7 @@ from comity.steps.lifecycle.errors import (
     translate_node_error,
     translate_store_errors,
 )
-from comity.steps.lifecycle.input_evidence import InputFacts
+from comity.steps.lifecycle.input_evidence import InputFacts, ListState
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -42,15 +42,6 @@ from comity.steps.tables.formats import CsvSettings, UnwritableError, as_sentenc
 
 _FOLDER_PREFIX: Final = "comity-export-"
 _SIGN: Final = "`comity export` sends it"
-
-
-@dataclass(frozen=True, slots=True)
-class ListImport:
-    """A filter list to import from a file or from a table in the export's database."""
-
-    asset: str
-    source: str = field(repr=False)
-    id_column: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +71,7 @@ class ExportReport:
         outcome: `delivered`, `not_confirmed` if the version was recorded but its delivery wasn't, or else the outcome
             of the step that stopped the export.
         source_asset: The asset whose record the source must match, if there is one.
+        lists: The new versions of the lists that have changed.
         sha256, size: The digest and size of the uploaded bytes.
     """
 
@@ -119,6 +111,7 @@ class Export:
         self._destination = FileUrl.parse(options.destination)
         self._source = self._create_source(options.source, options.table)
         self._lists = [(entry, self._create_list_source(entry)) for entry in options.lists]
+        self._list_states: dict[str, ListState] = {}
         self._node = find_configured_node(options.home)
         outage_wait_s = resolve_outage_wait(max(options.wait_s, DEFAULT_OUTAGE_WAIT_S))
         self.client = RetryingClient(create_node_client(self._node), outage_wait_s, notify=log.warning)
@@ -192,17 +185,20 @@ class Export:
         return ExportRoute(identity.display, destination.display, is_ignored, destination.is_gzipped), inputs
 
     def _import_list(self, entry: ListImport, source: Source) -> None:
-        """Record a list's IDs, from which the node builds its index. No other column is read into the list."""
+        """Record a list's IDs, from which the node builds its index."""
         _, inputs = self._locate(source, "")
         if any(each.name == entry.asset for each in inputs):
-            # The pipeline has already recorded this list.
+            raise ConfigError(
+                f"A governed step already writes {entry.asset} to this location. Remove its --list."
+            )
+        if entry.is_recorded(self.client, self._create_list_source(entry)):
+            self._list_states[escape_asset_name(entry.asset)] = "matches"
             return
 
         def read_ids(reader: Any) -> Any:
-            column = _select_id_column(entry, reader.schema.names)
-            output.asset = replace(output.asset, subject=column)
-            batches = (batch.select([column]) for batch in self._read_rows(reader))
-            return pa.RecordBatchReader.from_batches(pa.schema([reader.schema.field(column)]), batches)
+            ids = entry.read_ids(reader)
+            output.asset = replace(output.asset, subject=ids.column_names[0])
+            return ids
 
         with _open_staging_folder() as folder:
             output = StagedLocation(Asset(entry.asset), folder, "parquet")
@@ -239,6 +235,7 @@ class Export:
             request = replace(request, outputs=[replace(request.outputs[0], sign=_SIGN, isolates=False)])
         request = attach_authorization(request, options.credential, options.ticket, self._node)
         facts = InputFacts(writes={each.name: source.describe_writes(each.name) for each in locations})
+        facts.lists = dict(self._list_states) if route else {}
         self._show_progress(f"requesting a permit for {name}")
         with (
             run_governed_block(
@@ -302,14 +299,3 @@ def _report_file_errors(what: str) -> Generator[None]:
 
 def _has_table_suffix(location: str) -> bool:
     return location.lower().endswith((".csv", ".csv.gz", ".parquet"))
-
-
-def _select_id_column(entry: ListImport, names: list[str]) -> str:
-    matches = find_matching_columns(names, entry.id_column)
-    if len(matches) != 1:
-        # The names aren't shown, because a file without a header has an ID in their place.
-        raise ConfigError(
-            f"The source of {entry.asset} has no column {entry.id_column!r}. Check --id-column, and that the"
-            " file starts with a header row."
-        )
-    return matches[0]

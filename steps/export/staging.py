@@ -51,7 +51,7 @@ class StagedLocation(StoreLocation):
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         response = lifecycle.response
         if response.in_audit_mode:
-            command = f"comity audit-mode stop {quote_asset_for_shell(self.asset.name)}"
+            command = f"comity audit-mode end {quote_asset_for_shell(self.asset.name)}"
             raise self._refuse(
                 lifecycle, f"it is in audit mode, in which nothing is enforced. Run `{command}`"
             )

@@ -31,7 +31,8 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.steps.export.command import Export, ExportReport, ListImport
+    from comity.steps.export.command import Export, ExportReport
+    from comity.steps.export.filter_lists import ListImport
     from comity.steps.lifecycle.errors import StepError
 
 app = create_command_group()
@@ -91,6 +92,16 @@ def export(  # one parameter per option
     ] = False,
     separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
     encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",
+    header: Annotated[
+        int, declare_number_option(0, 1_000, "The line number of a CSV source's header. Detected by default.")
+    ] = 0,
+    decimal: Annotated[
+        str, declare_option("CHAR", "A CSV source's decimal separator. Detected by default.")
+    ] = "",
+    units: Annotated[
+        bool | None,
+        declare_flag("--units/--no-units", "Whether a row of units follows a CSV source's header."),
+    ] = None,
     purpose: Annotated[
         str, declare_option("NAME", "Purpose of the export. Defaults to the node's setting.")
     ] = "",
@@ -128,7 +139,7 @@ def export(  # one parameter per option
         lists=_parse_lists(lists or [], id_column or []),
         source_asset=source_asset,
         is_unrecorded=unrecorded,
-        csv=CsvSettings(separator=separator, encoding=encoding),
+        csv=CsvSettings(separator=separator, encoding=encoding, decimal=decimal, header=header, units=units),
         purpose=purpose,
         wait_s=float(wait),
         home=home,
@@ -160,7 +171,7 @@ def _interrupt_on_termination() -> Generator[None]:
 
 
 def _parse_lists(lists: list[str], id_columns: list[str]) -> list[ListImport]:
-    from comity.steps.export.command import ListImport
+    from comity.steps.export.filter_lists import ListImport
 
     columns = id_columns * len(lists) if lists and len(id_columns) == 1 else id_columns
     if len(columns) != len(lists):

@@ -1,0 +1,228 @@
+"""Tests what `comity export` sends and refuses, with a real node."""
+
+import gzip
+import hashlib
+import re
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from agents import CredentialHolder
+from command_line import run_comity
+from export_shop import CUSTOMERS, VENDOR, build_export_policy, read_sent_rows
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+)
+from system_tools import ROOT
+
+pytestmark = pytest.mark.slow
+SENT = {"id": ["007", "8", "9"], "region": ["north", "south", "south"]}
+FILTERED = f'{VENDOR}\nwithout_listed = {{ id = "lists/opt_outs" }}'
+LIST = ("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "person")
+
+
+def test_readme_example_ends_with_a_verified_file(shop, monkeypatch):
+    section = (ROOT / "README.md").read_text().split("\n## ")[1]
+    assert len(section.splitlines()) < 25
+    shutil.copy(ROOT / "examples/exporter/customers.csv", ".")
+    monkeypatch.setattr(shop.node, "home", Path("node").absolute())
+    statuses = []
+    for line in re.findall(r"^comity .*", section, re.MULTILINE):
+        words = shlex.split(line, comments=True)[1:]
+        if words[:2] == ["node", "start"]:
+            shop.harness.start(shop.node)
+        elif words[0] != "node":
+            home = () if words[0] == "verify" else ("--home", shop.node.home)
+            statuses.append(run_comity(*words, *home, status=None).status)
+
+    assert statuses == [0, 1, 0, 0, 0]
+    assert read_sent_rows() == pd.read_csv("customers.csv", dtype=str)[["plan", "orders"]].to_dict("list")
+
+
+@pytest.mark.parametrize("name", ["vendor.csv", "vendor.csv.gz", "vendor.parquet"])
+def test_only_the_file_is_delivered_and_the_printed_command_verifies_it(shop, name, tmp_path, monkeypatch):
+    shop.start()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    Path("out").mkdir()
+    shop.export(to=f"out/{name}")
+    report = shop.export("--bundle", "vendor.bundle", to=f"out/{name}")
+
+    (file,) = Path("out").iterdir()
+    rows = pd.read_parquet(file).to_dict("list") if name.endswith("parquet") else read_sent_rows(file)
+    assert rows == SENT
+    assert (report["outcome"], report["sha256"]) == (
+        "delivered",
+        hashlib.sha256(file.read_bytes()).hexdigest(),
+    )
+    assert list(tmp_path.iterdir()) == []
+    assert run_comity(*shlex.split(report["verify"])[1:], "--json").json["verified"]
+    if name.endswith(".gz"):
+        assert gzip.decompress(file.read_bytes()).startswith(b"id,region")
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+@pytest.mark.parametrize("asset", ["exports/new", "exprots/vendor"])
+def test_first_run_reports_the_columns_for_the_review_under_any_policy(shop, asset, is_closed):
+    policy = build_export_policy().removeprefix("" if is_closed else 'closed = ["outgoing"]')
+    shop.harness.create_coalition("home", [shop.node], policy)
+
+    assert shop.list_refusal_codes(asset=asset) == ["export_unlisted"]
+    (export,) = (each for each in shop.node.reader().list_exports().exports if each.asset.endswith(asset))
+    assert [(column.name, bool(column.shape)) for column in export.columns] == [
+        ("id", True),
+        ("email", True),
+        ("region", True),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("settings", "code"),
+    [
+        ({"vendor": "internal"}, "export_unlisted"),
+        ({"vendor": 'outgoing\nkeep = ["*"]'}, "export_not_sendable"),
+        ({"vendor": 'outgoing\nkeep = ["id", "email"]'}, "personal_kept"),
+        ({"header": 'sealed = ["outgoing"]'}, "export_not_sendable"),
+        ({"rules": build_asset_rule("exports/vendor", REFUSED)}, "not_wanted"),
+        (
+            {
+                "more": '[[releases]]\ndata_class = "outgoing"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+                "each_version = true\n"
+            },
+            "export_not_sendable",
+        ),
+    ],
+    ids=["internal", "any-column", "pii", "sealed", "rule", "each-version"],
+)
+def test_refused_export_leaves_the_previous_file(shop, settings, code):
+    shop.start(**settings)
+    back_up_node(shop.node)
+    Path("vendor.csv").write_text("previous")
+
+    assert code in shop.list_refusal_codes()
+
+
+def test_asset_without_a_policy_is_refused(shop):
+    shop.harness.create_coalition("home", [shop.node], build_policy_toml({"*/other": "internal"}))
+
+    assert shop.list_refusal_codes() == ["export_not_sendable"]
+
+
+def test_audit_mode_is_refused_until_it_ends(shop):
+    shop.start()
+    shop.node.comity("audit-mode", "start", "*/exports/**")
+    assert shop.list_refusal_codes() == ["export_not_sendable"]
+
+    shop.node.comity("audit-mode", "end", "*/exports/**")
+    shop.export()
+    assert read_sent_rows() == SENT
+
+
+@pytest.mark.parametrize("mode", ["dry_run", "sampled", "isolated"])
+def test_purpose_that_is_kept_out_of_production_sends_nothing(shop, mode):
+    shop.start(more=f'[[purposes]]\nname = "trial"\nways = ["{mode}"]\n')
+
+    assert shop.list_refusal_codes("--purpose", "trial")
+
+
+def test_policy_change_applies_to_the_next_run(shop):
+    shop.start()
+    shop.export()
+    policy = build_export_policy('outgoing\nkeep = ["region"]\nmask = { email = "hidden" }')
+    shop.harness.change_policy("home", [shop.node], policy)
+    shop.export()
+
+    assert read_sent_rows() == {"email": ["hidden"] * 3, "region": SENT["region"]}
+
+
+def test_every_coalition_restricts_the_export(shop):
+    shop.start()
+    policy = build_policy_toml({f"{NORTH}/exports/vendor": 'outgoing\nkeep = ["region"]'})
+    shop.harness.create_coalition("study", [shop.node, shop.harness.member(INSTITUTE)], policy)
+    shop.export("--wait", 10)
+
+    assert read_sent_rows() == {"region": SENT["region"]}
+
+
+def test_list_is_imported_before_each_export_and_after_a_restore(shop):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person,reason\n")
+    shop.export(*LIST)
+    assert read_sent_rows() == SENT
+
+    backup = back_up_node(shop.node)
+    Path("opt_outs.csv").write_text("person,reason\n007,moved away\n")
+    (imported,) = shop.export(*LIST)["lists"]
+    assert (imported["rows"], imported["columns"]) == (1, ["person"])
+    assert read_sent_rows()["id"] == ["8", "9"]
+
+    restore_node(shop.harness, shop.node, backup)
+    assert shop.list_refusal_codes(*LIST) == ["restore_unconfirmed"]
+    shop.node.comity("node", "restore", "--confirm")
+    shop.export(*LIST)
+    assert read_sent_rows()["id"] == ["8", "9"]
+
+
+@pytest.mark.parametrize(("content", "status"), [("p7\np8\n", 2), ("007\n8\n", 1), ("", 1), (None, 1)])
+def test_unusable_list_stops_the_export(shop, content, status):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person\n9\n")
+    shop.export(*LIST, to="earlier.csv")
+    Path("opt_outs.csv").unlink()
+    if content is not None:
+        Path("opt_outs.csv").write_text(content)
+
+    assert not re.search("007|p7", shop.export(*LIST, status=status)["error"]["message"])
+    assert not Path("vendor.csv").exists()
+
+
+def test_approval_serves_a_rerun_with_the_same_list_and_route_only(shop):
+    shop.start(FILTERED, build_asset_rule("exports/vendor", DEFERRED, APPROVED))
+    officer = CredentialHolder.create(shop.node, "person").issue_credential(
+        "--class", "officer", "--action", "approve", "--asset", "*/**"
+    )
+    Path("opt_outs.csv").write_text("person\n9\n")
+    Path("other.csv").write_text(CUSTOMERS)
+    waiting = shop.export(*LIST, status=75)
+    shop.node.comity(
+        "approve", waiting["intent"], "--key", officer.key, "--credential", officer.credential, "--yes"
+    )
+
+    shop.export(*LIST, to="elsewhere.csv", status=75)
+    shop.export(*LIST, source="other.csv", status=75)
+    assert not Path("vendor.csv").exists()
+    shop.export(*LIST, "--wait", 10)
+    assert read_sent_rows()["id"] == ["007", "8"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("--to", "customers.csv"),
+        ("--to", "vendor.parquet.gz"),
+        ("--to", "missing/vendor.csv"),
+        ("--bundle", "customers.csv"),
+        ("--list", "lists/opt_outs=opt_outs.csv"),
+        ("--list", "opt_outs.csv", "--id-column", "id"),
+        ("--source-asset", "misspelled"),
+        ("--from", "postgresql://reader:hunter2@db/warehouse"),
+        ("--from", "mysql://reader:hunter2@db/warehouse", "--table", "customers"),
+        ("--from", "host=db password=hunter2", "--table", "customers"),
+    ],
+)
+def test_invalid_option_changes_nothing_and_shows_no_password(shop, options):
+    shop.start()
+
+    assert "hunter2" not in str(shop.export(*options, status=2))
+    assert {path.name: path.read_text() for path in Path().iterdir()} == {"customers.csv": CUSTOMERS}

@@ -1,0 +1,203 @@
+"""Tests that `comity export` recognizes a source that has a record, and holds it to that record."""
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import psycopg2
+import pytest
+
+import comity
+from dbt_shop import Shop, select
+from export_shop import ExportShop, build_export_policy, read_sent_rows
+from postgresql_server import run_postgresql
+from study_coalitions import (
+    INSTITUTE,
+    back_up_node,
+    run_study_harness,
+)
+
+pytestmark = pytest.mark.slow
+ROWS = pd.DataFrame({"id": ["a", "b"], "contact": ["Ann Archer", "Ben Baker"], "region": ["north", "south"]})
+SENT = ROWS[["id", "region"]].to_dict("list")
+WITH_CONTACT = 'outgoing\nkeep = ["id", "contact"]'
+
+
+@pytest.mark.parametrize("name", ["stored.parquet", "stored.csv"])
+def test_file_is_recognized_by_its_location_or_its_sidecar(shop, name):
+    shop.start()
+    shop.record(comity.Asset("customers", file=name), ROWS)
+    Path("moved").mkdir()
+    shutil.copy(name, "moved")
+    shutil.move(f"{name}.comity", "moved")
+
+    for source in (name, f"moved/{name}"):
+        assert shop.export(source=source)["source_asset"] == "customers"
+        assert read_sent_rows() == SENT
+        Path(source).write_bytes(Path(source).read_bytes().replace(b"north", b"NORTH") + b"\n")
+        assert shop.list_refusal_codes("--unrecorded", source=source) == ["content_changed"]
+
+
+def test_recorded_source_keeps_its_classes_but_a_copy_only_if_it_is_named(shop):
+    shop.start(WITH_CONTACT)
+    shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)
+    shutil.copy("stored.parquet", "copy.parquet")
+
+    assert shop.list_refusal_codes(source="stored.parquet") == ["personal_kept"]
+    assert shop.list_refusal_codes("--source-asset", "customers", source="copy.parquet") == ["personal_kept"]
+    assert shop.export(source="copy.parquet")["source_asset"] == ""
+
+
+def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
+    shop.start(WITH_CONTACT)
+    shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)
+    shop.record(comity.Asset("harmless", file="harmless.parquet"), ROWS)
+
+    shop.export("--source-asset", "harmless", source="stored.parquet", status=2)
+
+
+def test_sidecar_that_the_node_does_not_know_must_be_dismissed(shop):
+    shop.start()
+    other = ExportShop(shop.harness, shop.harness.member(INSTITUTE))
+    shop.harness.create_coalition("other", [other.node], build_export_policy())
+    other.record(comity.Asset("customers", file="theirs.parquet"), ROWS)
+
+    assert shop.list_refusal_codes(source="theirs.parquet") == ["source_ambiguous"]
+    shop.export("--unrecorded", source="theirs.parquet")
+
+
+def test_partners_file_keeps_its_owner(shop):
+    partner = ExportShop(shop.harness, shop.harness.member(INSTITUTE))
+    policy = build_export_policy()
+    shop.harness.create_coalition("study", [shop.node, partner.node], policy)
+    partner.record(comity.Asset("customers", file="theirs.parquet"), ROWS)
+
+    report = shop.export("--wait", 10, source="theirs.parquet")
+    assert report["source_asset"] == f"{INSTITUTE}/customers"
+    assert INSTITUTE in shop.node.get_latest_version("exports/vendor")["governance"]["owners"]
+
+
+def test_sealed_source_and_partition_file_are_read(shop):
+    shop.start(header='sealed = ["internal"]')
+    back_up_node(shop.node)
+    for key in ("north", "south"):
+        shop.record(comity.Asset("customers", partition=key), ROWS[ROWS.region == key], store="data")
+
+    (file,) = Path("data").rglob("*south.parquet")
+    shop.export(source=file)
+    assert read_sent_rows() == {"id": ["b"], "region": ["south"]}
+
+
+def test_comity_duckdb_store_is_read(shop):
+    shop.start()
+    shop.record("customers", ROWS, store="store.duckdb")
+
+    assert shop.export("--table", "customers", source="store.duckdb")["source_asset"] == "customers"
+    assert read_sent_rows() == SENT
+
+
+def test_duckdb_view_cannot_read_the_jobs_files(shop):
+    shop.start()
+    with duckdb.connect("warehouse.duckdb") as connection:
+        connection.execute("create view customers as select * from 'customers.csv'")
+
+    assert shop.list_refusal_codes("--table", "customers", source="warehouse.duckdb") == ["file_unusable"]
+
+
+def test_dbt_tables_and_views_are_recognized(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with run_study_harness() as harness:
+        project = Shop(harness)
+        project.start(policy=build_export_policy().replace("*/customers", "*/unused"))
+        project.write(
+            stored=select("customers", materialized="table"), live=select("stored", materialized="view")
+        )
+        project.dbt("build", "-s", "+live").expect()
+        shop = ExportShop(harness, project.node)
+        file = project.folder / "shop.duckdb"
+        for model in ("stored", "live"):
+            assert shop.export("--table", model, source=file)["source_asset"] == model
+
+        with duckdb.connect(file) as connection:
+            connection.execute("update stored set region = 'changed'")
+        assert shop.list_refusal_codes("--table", "stored", source=file) == ["content_changed"]
+
+
+@pytest.fixture
+def database():
+    """Yield a connection to a new PostgreSQL server."""
+    with run_postgresql("UTC") as url, closing(psycopg2.connect(url.replace("+psycopg2", ""))) as connection:
+        connection.autocommit = True
+        yield connection
+
+
+def build_url(connection, host=None):
+    info = connection.info
+    return f"postgresql://{info.user}:hunter2@/{info.dbname}?host={host or info.host}"
+
+
+def record_table(shop, connection, sql, partition=""):
+    table = comity.Table("customers", connection, partition_column="region" if partition else "")
+    shop.record(comity.Asset("customers", table=table, partition=partition), comity.Query(sql))
+
+
+NORTH_ROW = "select 'a' as id, 'Ann Archer' as contact, 'north' as region"
+SOUTH_ROW = "select 'b' as id, 'Ben Baker' as contact, 'south' as region"
+
+
+def test_table_on_another_host_must_be_named_or_dismissed(shop, database):
+    shop.start()
+    record_table(shop, database, f"{NORTH_ROW} union all {SOUTH_ROW}")
+    table = ("--table", "public.customers")
+    replica = build_url(database, f"{database.info.host}/.")
+
+    report = shop.export(*table, source=build_url(database))
+    assert (report["source_asset"], read_sent_rows()) == ("customers", SENT)
+    assert shop.list_refusal_codes(*table, source=replica) == ["source_ambiguous"]
+    assert shop.export(*table, "--source-asset", "customers", source=replica)["source_asset"] == "customers"
+    assert shop.export(*table, "--unrecorded", source=replica)["source_asset"] == ""
+
+    database.cursor().execute("update customers set id = contact")
+    assert shop.list_refusal_codes(*table, source=build_url(database)) == ["content_changed"]
+    files = [path for path in shop.harness.place.rglob("*") if path.is_file()]
+    assert not any(b"hunter2" in path.read_bytes() for path in files)
+
+
+def test_partitioned_table_must_have_only_its_recorded_rows(shop, database):
+    shop.start()
+    record_table(shop, database, NORTH_ROW, "north")
+    record_table(shop, database, SOUTH_ROW, "south")
+    options = {"source": build_url(database)}
+    shop.export("--table", "customers", **options)
+    assert read_sent_rows() == SENT
+
+    for change in ("insert into customers values ('c', 'Cem Carter', null)", "update customers set id = 'x'"):
+        database.cursor().execute(change)
+        assert shop.list_refusal_codes("--table", "customers", **options) == ["content_changed"]
+
+
+def test_unrecorded_table_and_list_come_from_one_database(shop, database):
+    shop.start('outgoing\nkeep = ["id"]\nwithout_listed = { id = "lists/opt_outs" }')
+    database.cursor().execute(
+        'create table "Big table" as select n::bigint as id, n as other from generate_series(1, 120000) n;'
+        " create table opt_outs as select 2 as person"
+    )
+    lists = ("--list", "lists/opt_outs=opt_outs", "--id-column", "person")
+    shop.export("--table", '"Big table"', *lists, source=build_url(database))
+
+    assert read_sent_rows() == {"id": [str(n) for n in range(1, 120_001) if n != 2]}
+    assert shop.list_refusal_codes("--table", "missing", source=build_url(database)) == ["file_unusable"]
+
+
+def test_failure_in_the_middle_of_a_view_sends_nothing_and_shows_no_value(shop, database):
+    shop.start()
+    database.cursor().execute(
+        "create view customers as select (case when n < 110000 then n::text else 'Ann Archer' end)::int as id"
+        " from generate_series(1, 120000) n"
+    )
+    report = shop.export("--table", "customers", source=build_url(database), status=1)
+
+    assert "Archer" not in str(report)
+    assert not Path("vendor.csv").exists()
