@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -147,8 +148,9 @@ class Export:
         with _report_file_errors("The destination is not usable"):
             require_reachable(self._destination)
         route, inputs = self._locate(self._source, self._options.source_asset)
-        if route.source == route.destination:
-            raise ConfigError("--from and --to are the same file. The export would overwrite its source.")
+        sources = [self._options.source, *(entry.source for entry, _ in self._lists)]
+        if route.source == route.destination or self._destination.address in map(os.path.realpath, sources):
+            raise ConfigError("--to is one of the export's sources, which would be overwritten.")
         self.report.source = route.source
         self.report.source_asset = inputs[0].name if inputs else ""
         for entry, source in self._lists:

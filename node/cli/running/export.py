@@ -31,7 +31,7 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.steps.export.command import Export, ExportReport
+    from comity.steps.export.command import Export, ExportOptions, ExportReport
     from comity.steps.export.filter_lists import ListImport
     from comity.steps.lifecycle.errors import StepError
 
@@ -45,6 +45,7 @@ _FROM_HELP: Final = (
     "A .csv or .parquet file (path or URL), or, with --table, a postgresql:// or snowflake:// URL or a"
     " DuckDB file."
 )
+_TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3:// or sftp:// URL."
 _LIST_HELP: Final = (
     "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
     " Can be repeated."
@@ -60,18 +61,13 @@ _ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, o
     " --to s3://outbound/vendor.csv.gz --list lists/opt_outs=opt_outs.csv --id-column customer_id",
     statuses=_EXIT_STATUS_HELP,
 )
-def export(  # one parameter per option
+def export(
     at: CommonOptions,
     asset: Annotated[
         str, declare_argument("ASSET", "The export's name in the policy, such as exports/vendor.")
     ],
     source: Annotated[str, declare_option("SOURCE", _FROM_HELP, "--from")],
-    destination: Annotated[
-        str,
-        declare_option(
-            "FILE", "A .csv, .csv.gz, or .parquet file: a path, or an s3:// or sftp:// URL.", "--to"
-        ),
-    ],
+    destination: Annotated[str, declare_option("FILE", _TO_HELP, "--to")],
     table: Annotated[
         str, declare_option("NAME", "The table to read from the database, as written in SQL.")
     ] = "",
@@ -124,8 +120,7 @@ def export(  # one parameter per option
     build the allowlist. If the source has a record, it must match that record. See docs/exporter.md.
     """
     require_tables_extra()
-    from comity.steps.export.command import Export, ExportOptions
-    from comity.steps.lifecycle.errors import StepError
+    from comity.steps.export.command import ExportOptions
     from comity.steps.tables.formats import CsvSettings
 
     home = find_step_node_directory(at.home)
@@ -146,18 +141,25 @@ def export(  # one parameter per option
         credential=credential,
         ticket=ticket,
     )
+    _run_export(options, bundle, as_json=at.as_json)
+
+
+def _run_export(options: ExportOptions, bundle: Path | None, *, as_json: bool) -> None:
+    from comity.steps.export.command import Export
+    from comity.steps.lifecycle.errors import StepError
+
     if bundle is not None:
         _require_bundle_path(bundle)
     error: StepError | None = None
-    with _interrupt_on_termination(), show_progress("starting", as_json=at.as_json) as progress:
+    with _interrupt_on_termination(), show_progress("starting", as_json=as_json) as progress:
         job = Export(options, progress.update)
         try:
             job.run()
         except StepError as exc:
             error = exc
     if error is not None:
-        raise _report_failure(job.report, error, as_json=at.as_json)
-    _report_delivery(job, bundle, as_json=at.as_json)
+        raise _report_failure(job.report, error, as_json=as_json)
+    _report_delivery(job, bundle, as_json=as_json)
 
 
 @contextmanager

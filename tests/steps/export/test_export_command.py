@@ -136,6 +136,14 @@ def test_purpose_that_is_kept_out_of_production_sends_nothing(shop, mode):
     assert shop.list_refusal_codes("--purpose", "trial")
 
 
+def test_preview_sends_nothing(shop, monkeypatch):
+    shop.start()
+    shop.node.comity("preview", "start", "pr-1", "--class", "data-steward")
+    monkeypatch.setenv("COMITY_PREVIEW", "pr-1")
+
+    assert shop.list_refusal_codes() == ["export_not_sendable"]
+
+
 def test_policy_change_applies_to_the_next_run(shop):
     shop.start()
     shop.export()
