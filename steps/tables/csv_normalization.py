@@ -683,7 +683,7 @@ def _restore_quotes(table: CsvLayout, data: bytes, numeric_columns: Sequence[str
         if is_fully_quoted:
             # Quotes carry no type information in a file that quotes every cell, but `""` may differ from an empty cell.
             is_empty = pc.equal(texts, "")
-            has_null = pc.any(pc.and_not(is_empty, pa.array(quoted[:, position]))).as_py()
+            has_null = pc.any(pc.and_not(is_empty, pa.array(quoted[:, position])), min_count=0).as_py()
             is_empty_string = pc.and_(pc.and_(is_quoted, is_empty), has_null)
             is_quoted = pc.and_(
                 pc.and_(is_quoted, csv_cells.has_value(texts)), csv_cells.has_numeric_collisions(texts)

@@ -144,6 +144,7 @@ def test_late_fault_is_refused_with_its_line_and_no_value(rest: str, line_ending
         (ROWS.partition("\n")[2].encode(), {}, True),
         (b"ana@example.org,Ana Lee\nbo@example.org,Bo Chen\n", {}, True),
         (b"id,ward", {}, False),
+        (b'"id";"ward"\n', {}, False),
         (b"", {}, True),
     ],
     ids=lambda value: str(len(value)) if isinstance(value, bytes) else None,
