@@ -5,8 +5,6 @@ The node never parses a file itself. If the subprocess fails in any way, the upl
 
 from __future__ import annotations
 
-import os
-import sys
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -16,7 +14,7 @@ import structlog
 import trio
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.runner_pipe import FileCheckJob, JobProcess, JobProcessError, JobResult
+from comity.node.client.runner_pipe import FileCheckJob, JobProcessError, JobResult, create_file_check_process
 from comity.node.client.share_schemas import CHECK_FAILED, CheckedFile, CheckLevel
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.service import CoalitionService
@@ -31,12 +29,6 @@ CHECK_TIMEOUT_S: Final = 540.0
 """The time allowed for a check and for those queued before it. A step waits slightly longer for the response."""
 IDLE_TIMEOUT_S: Final = 60.0
 """How long the subprocess is kept for the next upload, because starting it takes longer than most checks."""
-_ENVIRONMENT: Final = {
-    "OMP_NUM_THREADS": "1",
-    "OPENBLAS_NUM_THREADS": "1",
-    "ARROW_DEFAULT_MEMORY_POOL": "system",
-}
-"""Settings that keep the subprocess on one core, and keep Arrow from reserving memory that it doesn't use."""
 _HINTS: Final = {
     CHECK_FAILED: "Check the node's log and its memory limit. If the file is very large, partition the asset.",
     "personal_kept": (
@@ -54,8 +46,7 @@ class UploadReceiver:
 
     def __init__(self, files: SharedFileStore, home: NodeDirectory, config: Config) -> None:
         self._files, self._home, self._harmless = files, home, config.shares_harmless
-        command = [sys.executable, "-P", "-m", "comity.steps.share_checks"]
-        self._process, self._process_lock = JobProcess(command, os.environ | _ENVIRONMENT), trio.Lock()
+        self._process, self._process_lock = create_file_check_process(), trio.Lock()
         self._upload_locks = WeakValueDictionary[Upload, trio.Lock]()
         self._last_used_at = 0.0
 

@@ -12,9 +12,11 @@ import contextlib
 import os
 import selectors
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -43,6 +45,12 @@ compromised from exhausting memory.
 """
 POLL_INTERVAL_S: Final = 0.02
 """The interval between checks for whether a job has been canceled."""
+_FILE_CHECK_ENVIRONMENT: Final = {
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+    "ARROW_DEFAULT_MEMORY_POOL": "system",
+}
+"""Settings that keep a file check on one core, and keep Arrow from reserving memory that it doesn't use."""
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
@@ -278,6 +286,7 @@ class FileCheckJob(msgspec.Struct, frozen=True):
         is_full: whether to run the checks that `check_shares = "required"` adds.
         is_salted: whether an unencrypted file ends with the salt of its digest.
         key: the key of a sealed file.
+        is_received: whether the file's recipient runs the check, with only the permit from a bundle.
     """
 
     path: str
@@ -285,6 +294,7 @@ class FileCheckJob(msgspec.Struct, frozen=True):
     is_full: bool
     is_salted: bool = False
     key: bytes = b""
+    is_received: bool = False
 
 
 Job: TypeAlias = (
@@ -454,3 +464,16 @@ class JobProcess:
             with contextlib.suppress(OSError), process:
                 process.kill()
             return process.returncode
+
+
+def can_check_files() -> bool:
+    """Check for the `tables` extra and for memory limits, which Windows lacks. A `FileCheckJob` needs both."""
+    try:
+        return all(map(find_spec, ("resource", "pandas", "pyarrow", "phonenumbers", "stdnum")))
+    except ImportError:
+        return False
+
+
+def create_file_check_process() -> JobProcess:
+    command = [sys.executable, "-P", "-m", "comity.steps.share_checks"]
+    return JobProcess(command, os.environ | _FILE_CHECK_ENVIRONMENT)

@@ -24,11 +24,11 @@ from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.runner_pipe import can_check_files
 from comity.node.client.shared_file_names import format_file_name, get_version_file_name, parse_generation
 from comity.node.node_dir.private_files import sync_folder
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -108,7 +108,7 @@ class SharedFileStore:
     @cached_property
     def can_check(self) -> bool:
         """Whether the `tables` extra is installed, without which the node can't read the files."""
-        return all(map(find_spec, ("pandas", "pyarrow", "phonenumbers", "stdnum")))
+        return can_check_files()
 
     def get_folder(self, asset: str, partition: str | None = None) -> Path:
         folder = self._root / _hash_folder_name(asset)

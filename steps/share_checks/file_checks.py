@@ -7,12 +7,19 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from comity.node.client import PermittedOutput
+from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import FileCheckJob, JobResult
 from comity.node.client.share_schemas import CHECK_FAILED, TRANSFER_BROKEN, CheckedFile
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, REPLACEMENTS
+from comity.protocol.decision_inputs.value_obligations import (
+    LIST_FILTERS,
+    REPLACEMENTS,
+    WITHOUT_FLAGGED,
+    ColumnObligation,
+)
 from comity.steps.enforcement.checking import RowOrigin, TableToCheck, require_within_permit, wrap_arrow_table
 from comity.steps.enforcement.column_names import fold_case
-from comity.steps.enforcement.export_checks import validate_export_columns
+from comity.steps.enforcement.export_checks import ContactFindings, validate_export_columns
+from comity.steps.enforcement.masking import satisfies_obligation
 from comity.steps.enforcement.obligations import CountObligation, is_withholding_data
 from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.enforcement.written_csv import require_no_merged_columns
@@ -20,7 +27,7 @@ from comity.steps.share_checks.hidden_data import require_no_hidden_data
 from comity.steps.share_checks.plaintext import open_plaintext
 from comity.steps.share_checks.uploaded_tables import UploadedParquet, open_uploaded_table
 from comity.steps.storage.interfaces import FileError
-from comity.steps.tables.arrow import pa, validate_column_names
+from comity.steps.tables.arrow import pa, pc, validate_column_names
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.frame_layout import build_index_error, list_index_candidates
 
@@ -33,9 +40,27 @@ class _UploadedRows(TableToCheck):
         del names
         return iter_nested_columns(self.schema)
 
+    def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
+        """Also accept the text that a CSV file has for the numeric flags NaN and decimal zero, which aren't set."""
+        name = column_obligation.column
+        if column_obligation.code != WITHOUT_FLAGGED or self.schema.field(name).type != pa.string():
+            return super().satisfies_obligation(column_obligation, values)
+        flags = (
+            pc.replace_substring_regex(part[name], r"^(NaN|0E-\d+)$", "0")
+            for part in self.iter_batches([name])
+        )
+        return all(satisfies_obligation(column, column_obligation, values) for column in flags)
+
     def count_rows_below_minimum(self, obligation: CountObligation) -> int:
         """Count rows instead of people, because memory would grow with the number of people."""
         return super().count_rows_below_minimum(replace(obligation, person_column=""))
+
+
+class _ReceivedRows(_UploadedRows):
+    def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
+        """Skip the scan, because a bundle doesn't list the `harmless` values that the writer exempted."""
+        del permitted
+        return {}
 
 
 def run_check_job(job: FileCheckJob) -> JobResult:
@@ -71,8 +96,9 @@ def _check_file(job: FileCheckJob) -> CheckedFile:
         require_no_merged_columns(table.schema.empty_table(), permitted)
     # The check has no filter lists, and an export without columns has nothing to apply an obligation to.
     obligations = [each for each in permitted.obligations if names and each.code not in LIST_FILTERS]
-    origin: RowOrigin = "added_to" if job.is_full else "restricted"
-    rows = _UploadedRows(names, table.iter_batches, origin, fold_case, what="The file", schema=table.schema)
+    origin: RowOrigin = "added_to" if job.is_full or job.is_received else "restricted"
+    rows_type = _ReceivedRows if job.is_received else _UploadedRows
+    rows = rows_type(names, table.iter_batches, origin, fold_case, what="The file", schema=table.schema)
     require_within_permit(rows, replace(permitted, obligations=obligations))
     if is_withholding_data(permitted):
         _require_permitted_index(table.schema, permitted)

@@ -89,7 +89,13 @@ class UploadedCsv:
         read = csv.ReadOptions(
             use_threads=False, block_size=self._block_bytes, column_names=self.schema.names
         )
-        convert = csv.ConvertOptions(column_types=self.schema, include_columns=names)
+        convert = csv.ConvertOptions(
+            column_types=self.schema,
+            include_columns=names,
+            null_values=[csv_cells.SINGLE_COLUMN_NULL],
+            strings_can_be_null=len(self.schema) == 1,
+            quoted_strings_can_be_null=False,
+        )
         for batch in csv.open_csv(view, read, csv_cells.PARSE_OPTIONS, convert):
             yield pa.Table.from_batches([batch])
 

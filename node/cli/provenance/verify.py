@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import typer
@@ -31,6 +31,7 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import BundleReport
     from comity.attestation.bundles.roots import Roots
+    from comity.node.cli.provenance.verify_table import DataReport
 
 app = create_command_group()
 
@@ -90,6 +91,7 @@ WitnessOption = Annotated[
     app,
     "verify",
     "comity verify survival.bundle --roots roots.toml",
+    "comity verify vendor.bundle --data vendor.csv --fingerprint FINGERPRINT",
     "comity verify wards.proof --fingerprint FINGERPRINT --json",
     "comity verify november --fingerprint FINGERPRINT",
     "comity verify december.zip --after november.zip --require enforced,whole,witnessed",
@@ -103,6 +105,12 @@ def verify(
     ],
     roots: RootsOption = None,
     fingerprint: FingerprintOption = None,
+    data: Annotated[
+        Path | None,
+        declare_option(
+            "FILE", "The file that came with the bundle. Checks it against the record and the permit."
+        ),
+    ] = None,
     after: Annotated[
         Path | None,
         declare_option(
@@ -121,6 +129,9 @@ def verify(
     `re-judged`, means that the command also re-evaluated the policy for every vote, and that each result
     matched the signed vote byte for byte.
 
+    With --data, the command also checks that the file has the recorded digest. With the `tables` extra, it then
+    checks the file's columns, row count, and masks. It lists what it didn't check, such as opt-outs.
+
     For an audit report, the command also regenerates the HTML page and tables from the signed records, and
     checks that they match the ones in the report.
 
@@ -138,6 +149,8 @@ def verify(
                 f"--after, --witness, and --require apply only to reports, and {bundle} is not a report"
                 " directory."
             )
+        if unpacked_path.is_dir() and data is not None:
+            raise ConfigError(_DATA_USAGE.format(bundle, "a report"))
         path = roots or unpacked_path / "roots.toml"
         if roots is not None or path.exists():
             pinned_roots = _read_roots(
@@ -158,7 +171,7 @@ def verify(
                     unpacked_path, pinned_roots, requirements, is_pinned=is_pinned, as_json=as_json
                 )
             else:
-                _verify_file(bundle, pinned_roots, as_json=as_json)
+                _verify_file(bundle, pinned_roots, data, as_json=as_json)
         except VerificationError as exc:
             if exc.reason != "pin_not_reached":
                 raise
@@ -213,11 +226,12 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
     )
 
 
-def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
+def _verify_file(bundle: Path, pinned_roots: Roots, data_file: Path | None, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine_ids import verify_with_pinned_engines
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import compute_roots_fingerprint
     from comity.node.cli.provenance.verify_content import BundleDescriber
+    from comity.node.cli.provenance.verify_data import verify_data_file
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle, list_requested_targets
     from comity.protocol.pooling.files import PROOF_MAGIC
@@ -227,6 +241,8 @@ def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
     if data.startswith(PROOF_MAGIC):
         from comity.node.cli.provenance.verify_pooled import verify_pooled_file
 
+        if data_file is not None:
+            raise ConfigError(_DATA_USAGE.format(bundle, "the proof of a pooled query"))
         verify_pooled_file(data, pinned_roots, as_json=as_json)
         return
     try:
@@ -245,7 +261,20 @@ def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
         if target["id"] in requested
     )
     report = replace(report, targets=targets)
-    value = {
+    value = _convert_report_to_dict(report, pinned_roots, digits)
+    checks = None
+    if data_file is not None:
+        with show_progress("checking the file", as_json=as_json):
+            checks = verify_data_file(data_file, contents.find_only_version(requested))
+        value["data"] = asdict(checks)
+        value["writer_claims"] = [name for name in value["writer_claims"] if name not in checks.checked]
+    print_output(
+        value, as_json, lambda out: _print_verification_report(out, report, pinned_roots, digits, checks)
+    )
+
+
+def _convert_report_to_dict(report: BundleReport, pinned_roots: Roots, digits: str) -> dict[str, Any]:
+    return {
         "verified": True,
         "level": report.level,
         "cosigned": report.cosigned,
@@ -274,9 +303,9 @@ def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
         "vouched": build_voucher_rows(report.vouched),
         "members_changed": [asdict(change) for change in report.members_changed],
     }
-    print_output(value, as_json, lambda out: _print_verification_report(out, report, pinned_roots, digits))
 
 
+_DATA_USAGE = "--data applies only to the bundle for one version, and {} is {}."
 _EARLIER_ROOTS_HINT = (
     "Ask a member for the roots of an epoch that the bundle includes (`comity coalition roots --epoch N`),"
     " or for a new export of the bundle. Obtain the roots through the same channel as your current roots,"
@@ -371,7 +400,7 @@ def _print_target_details(out: Console, target: dict[str, str]) -> None:
 
 
 def _print_verification_report(
-    out: Console, report: BundleReport, pinned_roots: Roots, fingerprint: str
+    out: Console, report: BundleReport, pinned_roots: Roots, fingerprint: str, checks: DataReport | None
 ) -> None:
     out.print(f"Roots: {pinned_roots.name}, pinned at epoch {pinned_roots.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
@@ -396,7 +425,8 @@ def _print_verification_report(
         out.print(
             f"Target: {' '.join(description.split())} by {target['member']} ({shorten_id(target['id'])}){epoch_note}"
         )
-        _print_target_details(out, target)
+        checked = checks.checked if checks is not None else ()
+        _print_target_details(out, {name: text for name, text in target.items() if name not in checked})
     _print_workloads(out, report)
     if any(target["kind"] == "actuation" for target in report.targets):
         out.print(_WRITER_NOTE)
@@ -413,3 +443,6 @@ def _print_verification_report(
             "  The members may have signed that epoch several days after it was drafted. If not, ask them"
             " who had access to the old keys."
         )
+    if checks is not None:
+        out.print(f"Checked in {checks.file}:", *(f"  {line}" for line in checks.checked.values()))
+        out.print("Not checked:", *(f"  {line}" for line in checks.not_checked.values()))

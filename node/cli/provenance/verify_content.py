@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final
 
-from comity.attestation.evaluation.claims import ReadableRecord, find_permitted_partition
+from comity.attestation.evaluation.claims import PermittedPartition, ReadableRecord, find_permitted_partition
 from comity.node.cli.terminal.formatting import format_count
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.messages.version_states import ADOPTION_MESSAGE
 from comity.protocol.bodies.engine_media_types import summarize_enforcement
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
+from comity.protocol.bodies.execution import Content, Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import (
@@ -28,7 +28,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 _UNOBSERVED_MESSAGE: Final = "The step did not return a table, so Comity did not observe what it sent."
-_FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
+FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
 def _describe_withheld_columns(version: MaterializationRecord) -> str:
@@ -63,6 +63,17 @@ class BundleDescriber:
             or try_decode_record(record, Permit)
         )
 
+    def find_only_version(self, target_ids: Iterable[str]) -> tuple[Content, PermittedPartition] | None:
+        """Return the content and permit of the only version among the targets, provided that it was committed."""
+        records = (self._records.get(bytes.fromhex(target_id)) for target_id in target_ids)
+        versions = list(
+            filter(None, (try_decode_record(record, MaterializationRecord) for record in records))
+        )
+        if len(versions) != 1 or versions[0].record.header.outcome != "promoted":
+            return None
+        permitted = find_permitted_partition(versions[0].body, self._find)
+        return permitted and (versions[0].body.content, permitted)
+
     def describe_version(self, record_id: bytes) -> dict[str, str]:
         """Describe a version's digest, columns, and restrictions, as text keyed by field name.
 
@@ -82,7 +93,7 @@ class BundleDescriber:
             if is_unobserved
             else summarize_enforcement(version.body, [])[1].get("seen", ""),
             "adopted": ADOPTION_MESSAGE if permitted is not None and permitted.intent.run.is_adoption else "",
-            "sha256": content.digest.hex() if is_file_digest and content.media_type in _FILE_TYPES else "",
+            "sha256": content.digest.hex() if is_file_digest and content.media_type in FILE_TYPES else "",
             "columns": ", ".join(map(unescape_column_name, content.columns)),
             "withheld": _describe_withheld_columns(version.body),
             "restrictions": "; ".join(
