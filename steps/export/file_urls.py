@@ -189,9 +189,8 @@ def _parse_url(text: str) -> FileUrl:
     user = unquote(parts["user"] or "") or str(options.get("username") or import_module("getpass").getuser())
     port = str(parts["port"] or options.get("port", 22))
     # fsspec parses variables as JSON, which would turn a password such as 1e5 into a number.
-    password = unquote(parts["password"] or "") or os.environ.get(
-        "FSSPEC_SFTP_PASSWORD", options.get("password")
-    )
+    configured_password = os.environ.get("FSSPEC_SFTP_PASSWORD") or options.get("password")
+    password = unquote(parts["password"] or "") or configured_password
     host = parts["host"].lower()
     options |= {"hostname": host.strip("[]"), "port": port, "username": user, "password": password}
     authority = f"{quote(user, safe='')}@{host}:{port}".removesuffix(":22")
