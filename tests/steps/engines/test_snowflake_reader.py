@@ -173,3 +173,27 @@ def test_type_that_the_session_decides_is_taken_from_a_value(engine, monkeypatch
     column = engine.open_row_reader("t").read_all()["x"]
 
     assert column.equals(pa.chunked_array([[None, None, "point"]], arrow_type))
+
+
+@pytest.mark.parametrize("kind", ["timestamp_tz(9)", "timestamp_ltz(9)"])
+def test_timestamps_in_snowflakes_format_keep_their_zone(engine, monkeypatch, kind):
+    """The results are stubs, because fakesnow has no other zone than UTC and ignores formats."""
+    texts = [f"{NANOSECONDS}+05:30", "1969-12-31 23:59:59.000000000Z"]
+    results = [[(1, 0, datetime.fromisoformat(texts[0]))], [(text,) for text in texts]]
+    monkeypatch.setattr(engine, "get_column_types", lambda _: {"X": kind})
+    monkeypatch.setattr(engine, "iter_row_batches", lambda _: [results.pop(0)])
+
+    column = engine.open_row_reader("t").read_all()["x"]
+
+    assert column.type == pa.timestamp("ns", "+05:30")
+    assert column.to_pylist() == list(map(pd.Timestamp, texts))
+
+
+def test_decfloat_is_text_that_pandas_gets_as_numbers(engine, monkeypatch):
+    create_column(engine, "hugeint", "9" * 38)
+    monkeypatch.setattr(engine, "get_column_types", lambda _: {"X": "number(38,None)"})
+
+    table = engine.open_row_reader("t").read_all()
+
+    assert table["x"].to_pylist() == ["9" * 38]
+    assert convert_to_frame(table)["x"].tolist() == [Decimal("9" * 38)]
