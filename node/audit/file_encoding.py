@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.audit.csv_escaping import UTF8_BOM, format_csv_line
 from comity.node.audit.legacy.formats import LAST_COLUMNS
-from comity.node.audit.rows import OUTCOMES, STATUSES, ReportRow, describe_row
+from comity.node.audit.rows import STATUSES, ReportRow, describe_row
 from comity.node.audit.signed_folder import build_folder_error, decode_report_json
 from comity.node.audit.statement import JSONL_FILE, ReportStatement
 from comity.node.client.json_values import to_json_value
@@ -108,11 +108,12 @@ def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | N
     }
 
 
-def read_report_rows(folder: Path) -> Iterator[ReportRow]:
+def read_report_rows(folder: Path, audit: ReportStatement) -> Iterator[ReportRow]:
+    outcomes = audit.wording.sections["outcome"]
     with (folder / JSONL_FILE).open("rb") as file:
         for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
             row = decode_report_json(line, ReportRow, f"line {number} of {JSONL_FILE}")
-            if row.outcome not in OUTCOMES:
+            if row.outcome not in outcomes:
                 raise build_folder_error(
                     f"line {number} of {JSONL_FILE} has the unrecognized outcome {row.outcome!r:.80}"
                 )

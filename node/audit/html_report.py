@@ -24,8 +24,8 @@ from comity.node.audit.headline import (
     list_witness_notes,
 )
 from comity.node.audit.log_verdict import LogVerdict
-from comity.node.audit.row_counts import DEFAULT_GROUPINGS, RowTally
-from comity.node.audit.rows import OUTCOMES, STATUSES, ReportRow, format_truncated_list
+from comity.node.audit.row_counts import DEFAULT_GROUPINGS, DELIVERY_GROUPING, RowTally
+from comity.node.audit.rows import DELIVERY_OUTCOME, OUTCOMES, STATUSES, ReportRow, format_truncated_list
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.templates import Requirement
 from comity.node.audit.unicode_escapes import escape_invisible_characters
@@ -190,6 +190,12 @@ def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     if tally.with_findings:
         yield '<p class="verdict open">'
         yield f"{wording('page.with_findings', count=tally.with_findings)}</p>"
+    if tally.unconfirmed_deliveries:
+        notice = wording("delivery.unconfirmed_rows", count=tally.unconfirmed_deliveries)
+        yield f'<p class="verdict open">{notice}</p>'
+    if DELIVERY_OUTCOME in audit.totals:
+        yield _render_section(wording("delivery.heading"), wording("delivery.intro"))
+        yield _render_count_table(tally, DELIVERY_GROUPING)
     if out_of_date := tally.out_of_date.build_table():
         headings = [
             wording(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")

@@ -139,7 +139,7 @@ class _MissingRowFinder:
         elif observation.body.claim == STOP_CLAIM and self._audit.v >= STATUS_FORMAT:
             if header.outcome == "observed" and len(header.subject) == 1 and parse_stop(observation.body):
                 self._check_stop(record, header, description)
-        elif not is_copy_observation(observation):
+        elif not is_copy_observation(observation, self._audit.member, self._audit.v):
             return
         elif observation.body.claim in WRITER_ONLY_CLAIMS:
             # An honest node has no row for these observations if it has pruned the version that they refer to.

@@ -39,6 +39,7 @@ from comity.node.audit.log_files import LogManifest
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
+from comity.node.audit.row_deliveries import encode_delivery_details
 from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
 from comity.node.audit.signed_folder import (
@@ -116,12 +117,14 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
     """
     audit = read_report_statement(folder)
     verdict = (
-        compute_log_verdict(folder, audit, roots, read_report_rows(folder), progress) if audit.log else None
+        compute_log_verdict(folder, audit, roots, read_report_rows(folder, audit), progress)
+        if audit.log
+        else None
     )
     checker, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
     csv_hash, jsonl_hash = hashlib.sha256(encode_csv_header(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
-    for _, record_rows in groupby(read_report_rows(folder), key=lambda row: row.record):
+    for _, record_rows in groupby(read_report_rows(folder, audit), key=lambda row: row.record):
         rows = list(record_rows)
         if (key := hash(rows[0].record)) in seen:
             raise build_folder_error(f"{JSONL_FILE} lists the rows for record {rows[0].record[:16]} twice")
@@ -134,7 +137,8 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
         progress("checking decisions", tally.rows, total)
     if csv_hash.hexdigest() != audit.files[CSV_FILE]:
         derived = chain(
-            [encode_csv_header(audit)], (encode_csv_row(audit, row) for row in read_report_rows(folder))
+            [encode_csv_header(audit)],
+            (encode_csv_row(audit, row) for row in read_report_rows(folder, audit)),
         )
         raise build_folder_error(
             f"{CSV_FILE} does not match the rows in"
@@ -142,7 +146,7 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
         )
     if audit.has_frozen_wording and jsonl_hash.hexdigest() != audit.files[JSONL_FILE]:
         # Require the canonical encoding, because other programs might interpret a repeated JSON key differently.
-        canonical_lines = (encode_jsonl_row(audit, row) for row in read_report_rows(folder))
+        canonical_lines = (encode_jsonl_row(audit, row) for row in read_report_rows(folder, audit))
         raise build_folder_error(
             f"{JSONL_FILE} is not in canonical form{_describe_first_difference(folder / JSONL_FILE, canonical_lines)}"
         )
@@ -314,12 +318,13 @@ class _RowChecker:
         return [row for unmatched in expected.values() for row in unmatched]
 
     def _load_row_source(self, row: ReportRow) -> RowSource:
+        audit = self.result.audit
         root = self._records.get(row_sources.parse_record_id(row.record))
         if root is not None and root.header.kind == "intent":
             return row_sources.collect_intent_records(
                 root, self._find_related, self._find_adverse, self._records.get
             )
-        if root is None or not row_sources.is_copy_observation(root):
+        if root is None or not row_sources.is_copy_observation(root, audit.member, audit.v):
             raise build_folder_error(
                 f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}"
             )
@@ -329,7 +334,9 @@ class _RowChecker:
             raise build_folder_error(
                 f"record {row.record[:16]} was not signed by the writer of the version it refers to"
             )
-        return row_sources.collect_copy_records(root, version, self._find_adverse, self._records.get)
+        row_source = row_sources.collect_copy_records(root, version, self._find_adverse, self._records.get)
+        row_source.delivery_details = encode_delivery_details(row)
+        return row_source
 
     def _load_bundles(self, name: str) -> None:
         self._bundle_name, self._targets, result = name, list[StoredRecord](), self.result

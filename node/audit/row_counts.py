@@ -8,7 +8,15 @@ from typing import Final
 from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.out_of_date_versions import OutOfDateVersions
 from comity.node.audit.row_filter import ReportQuery
-from comity.node.audit.rows import OUTCOMES, RETURNED_COLUMNS_FORMAT, STATUS_FORMAT, STATUSES, ReportRow
+from comity.node.audit.rows import (
+    DELIVERY_NOT_CONFIRMED,
+    DELIVERY_OUTCOME,
+    OUTCOMES,
+    RETURNED_COLUMNS_FORMAT,
+    STATUS_FORMAT,
+    STATUSES,
+    ReportRow,
+)
 from comity.node.audit.templates import Requirement, load_templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -19,6 +27,7 @@ DEFAULT_GROUPINGS: Final = (
     Requirement("", "", by=("purpose",)),
     Requirement("", "", by=("member", "requester", "orchestrator")),
 )
+DELIVERY_GROUPING: Final = Requirement("", "", by=("asset", "recipient"), outcomes=(DELIVERY_OUTCOME,))
 
 
 class RowTally:
@@ -30,7 +39,11 @@ class RowTally:
             load_wording(format_version),
         )
         self.template = load_templates(format_version).get(query.template)
-        requirements = (*DEFAULT_GROUPINGS, *(self.template.demands if self.template is not None else ()))
+        requirements = (
+            *DEFAULT_GROUPINGS,
+            DELIVERY_GROUPING,
+            *(self.template.demands if self.template is not None else ()),
+        )
         self.groups = {
             (requirement.by, requirement.outcomes): Counter[tuple[str, ...]]()
             for requirement in requirements
@@ -41,7 +54,7 @@ class RowTally:
         self.has_statuses = format_version >= STATUS_FORMAT
         self.by_outcome_and_status = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
-        self.rows = self.unproved = self.with_findings = self.outside = 0
+        self.rows = self.unproved = self.with_findings = self.outside = self.unconfirmed_deliveries = 0
         self._query, self._period = (
             query,
             (format_utc_timestamp(query.since), format_utc_timestamp(query.before)),
@@ -66,8 +79,9 @@ class RowTally:
             if not outcomes or row.outcome in outcomes:
                 counts[tuple(self._get_group_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
+        self.unconfirmed_deliveries += row.delivery == DELIVERY_NOT_CONFIRMED
         has_events = row.approved_by or row.declined_by or row.taken_back or row.found_since
-        is_notable = has_events or row.stops or row.status == "partly written"
+        is_notable = has_events or row.stops or row.status == "partly written" or row.delivery
         candidates = self._display_candidates[row.outcome in _ROUTINE_OUTCOMES and not is_notable]
         if len(candidates) < DISPLAYED_ROWS_MAX:
             candidates.append(row)
@@ -75,6 +89,9 @@ class RowTally:
     def _get_group_value(self, row: ReportRow, name: str) -> str:
         if name == "status":
             return row.status or self.wording("totals.no_status")
+        if name == "recipient" and row.outcome == DELIVERY_OUTCOME:
+            destination = row.destination or self.wording("delivery.unavailable")
+            return self.wording("delivery.destination_cell", destination=destination)
         if name == "recipient" and row.classes_left:
             if row.declared_recipient and self.has_statuses:
                 return self.wording("policy.recipient_cell", name=row.declared_recipient)

@@ -1,8 +1,8 @@
 """Selects the intents and copy events in an audit report's period, with the records needed for their rows.
 
 A copy event is a signed record of something that happened to an asset version or to its release to partners. It can be
-a copy, an approval, a decline, a wait for approval, a view, or a deletion. The other records that rows need include
-votes, approvals, declines, stops, and asset versions.
+a copy, an approval, a decline, a wait for approval, a view, a deletion, or an export job's report of an upload. The
+other records that rows need include votes, approvals, declines, stops, and asset versions.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from comity.attestation.state_machines.releases import (
     list_copy_approval_ids,
 )
 from comity.node.audit.adverse_records import ADVERSE_RECORD_KINDS, RelatedRecordLookup
-from comity.node.audit.past_governance import RecordFinder
+from comity.node.audit.past_governance import GovernanceHistory, RecordFinder
+from comity.node.audit.rows import DELIVERY_FORMAT
 from comity.node.audit.rows_from_records import COPY_EVENT_OUTCOMES, RowSource, get_observed_version_id
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, is_delivery_observation
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.stops import read_stop
@@ -34,7 +36,7 @@ LOOKBACK_S = 2 * VOTE_REQUEST_AGE_S_MAX
 """How far before the period to look for intents. An intent is open for a week, and the work under its last permit may
 take another week.
 """
-WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED)
+WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED, DELIVERY_CLAIM)
 """The observation claims that are valid only when signed by the writer of the version that they refer to."""
 _EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
@@ -112,11 +114,16 @@ def collect_intent_records(
     newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
     if newest or not decision_times:
         needed += (*newest.values(), *_find_revocations(intent, find_adverse))
-    observations = {
-        version.id: select_workload_observations(version, find_related(version.id))
-        for version in filter(_is_committed_version, needed)
-    }
-    return RowSource(intent, needed, workload_observations=observations, discards=discards)
+    row_source = RowSource(intent, needed, discards=discards)
+    for version in filter(_is_committed_version, needed):
+        about = list(find_related(version.id))
+        row_source.workload_observations[version.id] = select_workload_observations(version, about)
+        row_source.deliveries[version.id] = [
+            r
+            for r in about
+            if is_delivery_observation(version, r) and has_authorized_signer(r, version, find)
+        ]
+    return row_source
 
 
 def is_approval_or_decline(observation: StoredRecord) -> bool:
@@ -171,7 +178,7 @@ def collect_copy_records(
         related = [version] if fits else []
     referenced = (find(parse_record_id(text)) for text in list_copy_approval_ids(observation.body))
     expected = (RELEASED_TO, "approved", observation.header.subject)
-    statements = (record for record in referenced if record and is_copy_observation(record))
+    statements = (record for record in referenced if record and record.header.kind == "observation")
     related += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == expected)
     return RowSource(observation, [*related, *_find_revocations(observation, find_adverse)])
 
@@ -183,11 +190,16 @@ def parse_record_id(text: str) -> bytes:
         return b""
 
 
-def is_copy_observation(record: StoredRecord) -> bool:
+def is_copy_observation(record: StoredRecord, member: str, format_version: int) -> bool:
+    """Check whether a record is a copy event that gets a row in a report by `member`."""
     is_claimed = (
         record.header.kind == "observation"
         and (record.body.claim, record.header.outcome) in COPY_EVENT_OUTCOMES
     )
+    if is_claimed and record.body.claim == DELIVERY_CLAIM:
+        is_claimed = (
+            format_version >= DELIVERY_FORMAT and record.member == member and len(record.header.subject) == 1
+        )
     return is_claimed and bool(record.header.subject)
 
 
@@ -219,6 +231,7 @@ def _is_committed_version(record: StoredRecord) -> bool:
 
 def iter_row_sources(
     store: HistoryReader,
+    history: GovernanceHistory,
     candidates: Iterable[StoredRecord],
     find_adverse: RelatedRecordLookup,
     since: int,
@@ -236,7 +249,7 @@ def iter_row_sources(
         if len(store.cache) > CACHED_RECORDS_MAX:
             store.cache.clear()
         store.cache[root.id] = root
-        if is_copy_observation(root):
+        if is_copy_observation(root, history.member, history.format_version):
             subject = get_observed_version_id(root)
             version = (
                 _find_version_at_approval(store.find, newest[subject], root)
@@ -244,7 +257,10 @@ def iter_row_sources(
                 else store.find(subject)
             )
             if has_authorized_signer(root, version, store.find):
-                yield collect_copy_records(root, version, find_adverse, store.find)
+                row_source = collect_copy_records(root, version, find_adverse, store.find)
+                if root.body.claim == DELIVERY_CLAIM:
+                    row_source.delivery_details = store.read_delivery_details(root)
+                yield row_source
         elif root.header.kind == "intent":
             row_source = collect_intent_records(root, store.find_by_subject, find_adverse, store.find)
             if root.header.at >= since or any(

@@ -80,7 +80,9 @@ class ReportWriter:
         ):
             csv_file.write(encode_csv_header(self.audit))
             for done, row_source in enumerate(
-                row_sources.iter_row_sources(store, candidates, self._find_adverse, query.since, query.before)
+                row_sources.iter_row_sources(
+                    store, self.history, candidates, self._find_adverse, query.since, query.before
+                )
             ):
                 rows = [
                     row for row in row_source.derive_rows(self.history, self._findings) if query.matches(row)
@@ -108,7 +110,9 @@ class ReportWriter:
     def write_html_page(self, progress: OnProgress) -> LogVerdict:
         """Check the report's log as an outside verifier would, write `report.html`, and return the log's verdict."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
-        verdict = compute_log_verdict(self.folder, self.audit, roots, read_report_rows(self.folder), progress)
+        verdict = compute_log_verdict(
+            self.folder, self.audit, roots, read_report_rows(self.folder, self.audit), progress
+        )
         (self.folder / HTML_FILE).write_bytes(render_html_report(self.audit, self.tally, verdict))
         return verdict
 

@@ -20,6 +20,10 @@ STATUSES: Final = load_wording(NEWEST_FORMAT).sections["status"]
 STOP_STATUSES: Final = ("blocked", "failed", "discarded")
 """The statuses that a step can report. If it reports several for one output, the row gets the first in this order."""
 Strings = tuple[str, ...]
+DELIVERY_FORMAT: Final = 9
+"""The first format that has the deliveries of `comity export`, and `delivery` and the columns after it."""
+DELIVERY_OUTCOME: Final = "delivery_reported"
+DELIVERY_NOT_CONFIRMED: Final = "not confirmed"
 STATUS_FORMAT: Final = 8
 """The first format that has `status` and the columns after it."""
 PERMIT_USE_FORMAT: Final = 7
@@ -32,7 +36,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """Each row describes a decision or an approver's response for one asset in a request, or a copy for a partner.
 
     A result that is held for approval also has a row, as does each time someone views it and each response to it.
-    Every deletion has a row. The first time a partner fetches a shared version, the fetch is listed as a copy.
+    Every deletion has a row, as does every upload that `comity export` reported. The first time a partner fetches a
+    shared version, the fetch is listed as a copy.
 
     Members can vote on a request more than once, so a request has one row per decision. It also has one row per
     approval or decline, even if that response was later withdrawn. If its most recent votes have not led to a
@@ -111,8 +116,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     epoch: int | None = None
     """The number of the configuration version (epoch) whose policies applied."""
     record: str
-    """The ID of the record that the row describes: an intent, a copy, a view of a result, or an approver's response
-    about copies."""
+    """The ID of the record that the row describes: an intent, a copy, a reported upload, a view of a result, or an
+    approver's response about copies."""
     decision: str = ""
     """The ID of the permit or refusal."""
     bundle: str = ""
@@ -154,7 +159,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The vouchers that the permit relies on. Each entry gives the recognized coalition and its ID, the asset that its
     data was imported into, and the members that signed the voucher."""
     classes_left: Strings = ()
-    """For copies and export versions, the data classes of the asset and of the columns it actually contains.
+    """For copies, reported uploads, and export versions, the data classes of the asset and of its actual columns.
     Pseudonymized columns count as `personal`, and an upload has the classes of the exports that it read. The
     records do not show whether anyone fetched an export."""
     workloads: Strings = ()
@@ -164,7 +169,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The digests of the container images that those workloads ran, if the writer's node checked them."""
     status: str = ""
     """What happened to the output or copy: one of the statuses listed below. Empty if the row is not about a write, as
-    for an approval, a permitted query, or a deletion."""
+    for an approval, a permitted query, a deletion, or a reported upload."""
     written_by: Strings = ()
     """The IDs of the runs that wrote the row's versions, from their signed start records. Empty for adopted data."""
     stop_causes: Strings = ()
@@ -180,6 +185,19 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The organizations that signed that policy version."""
     stops: Strings = ()
     """The IDs of the records of the step's stops."""
+    delivery: str = ""
+    """For a decision under which your organization's `comity export` recorded a version: `reported` if the job had
+    reported the upload when the report was created, even after the reporting period, and otherwise `not confirmed`. An
+    unconfirmed file may still have been sent. Empty in all other rows, including those of partners' exports."""
+    destination: str = ""
+    """In a `delivery_reported` row, the path or URL to which the export job says it uploaded the file, without
+    credentials. This column and the next three are empty if the node no longer has these details."""
+    uploaded_sha256: str = ""
+    """The SHA-256 hash of the uploaded bytes, according to the export job. A gzipped file is hashed as uploaded."""
+    uploaded_bytes: int | None = None
+    """The size of the uploaded file, according to the export job."""
+    delivery_salt: str = ""
+    """The random value that a verifier needs to check the previous three columns against the signed record."""
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:

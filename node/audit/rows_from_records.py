@@ -43,6 +43,7 @@ from comity.node.audit.row_classes import (
     has_pseudonyms,
 )
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
+from comity.node.audit.row_deliveries import set_delivery_fields, set_delivery_status
 from comity.node.audit.row_status import (
     PermitUse,
     describe_unwritten_partitions,
@@ -53,15 +54,19 @@ from comity.node.audit.row_status import (
 from comity.node.audit.row_uploads import set_upload_fields
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT, set_workload_fields
 from comity.node.audit.rows import (
+    DELIVERY_FORMAT,
+    DELIVERY_OUTCOME,
     PERMIT_USE_FORMAT,
     RETURNED_COLUMNS_FORMAT,
     STATUS_FORMAT,
     ReportRow,
     Strings,
 )
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, read_delivery
 from comity.protocol.bodies.engine_media_types import is_written_externally
 from comity.protocol.bodies.execution import (
     Content,
@@ -90,6 +95,7 @@ COPY_EVENT_OUTCOMES: Final = {
     (COPY_DECLINED, "observed"): "result_declined",
     (PREVIEW_CLAIM, "observed"): "looked",
     (DELETED, "withdrawn"): "deleted",
+    (DELIVERY_CLAIM, "observed"): DELIVERY_OUTCOME,
 }
 """The outcome of the report row for an observation, by the observation's claim and its header's outcome."""
 
@@ -101,11 +107,13 @@ class RowSource:
     A copy event is a signed record about a version's release, such as a copy, an approval, or a deletion.
 
     Attributes:
-        proofs: for each asset, the IDs of the records that prove the problems (such as revocations) shown in its rows.
-            `derive_rows` fills this in.
+        proofs: for each asset, the IDs of the records that prove the problems (such as revocations) and deliveries
+            shown in its rows. `derive_rows` fills this in.
         workload_observations: for each version's ID, the writer's observations of the workload that committed it.
         discards: the records of staged results that were discarded, by permit ID and asset. One is added to `proofs`
             only if a status depends on it.
+        deliveries: for each version's ID, the records in which its writer's node passed on a report of its upload.
+        delivery_details: if `root` is such a record, the encoded details that it should have the digest of.
     """
 
     root: StoredRecord
@@ -117,6 +125,8 @@ class RowSource:
     discards: dict[tuple[bytes, str], list[StoredRecord]] = field(
         default_factory=dict[tuple[bytes, str], list[StoredRecord]]
     )
+    deliveries: dict[bytes, list[StoredRecord]] = field(default_factory=dict[bytes, list[StoredRecord]])
+    delivery_details: bytes = b""
 
     def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
@@ -384,10 +394,27 @@ class IntentRowBuilder:
         if self.history.format_version >= WORKLOADS_FORMAT:
             observations = self.row_source.workload_observations
             _append_row_text(row, *set_workload_fields(row, versions, observations, self.history.wording))
+        if versions and self._expects_delivery(group, decision):
+            deliveries = self.row_source.deliveries
+            _append_row_text(row, set_delivery_status(row, versions, deliveries, self.history.wording))
+            proofs = self.row_source.proofs.setdefault(row.asset, set())
+            proofs.update(record.id for version in versions for record in deliveries.get(version.id, ()))
         evidence = map(self.history.find, (decision.body.ask, *(evidence_ids or ())))
         supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
+
+    def _expects_delivery(self, group: PartitionGroup, decision: StoredRecord) -> bool:
+        """Check whether the reporting organization's `comity export` wrote an output in order to upload it.
+
+        A partner's deliveries may never reach this node. The command also imports lists, which it doesn't upload.
+        """
+        history, intent = self.history, self.intent
+        return (
+            history.format_version >= DELIVERY_FORMAT
+            and (intent.member, intent.body.run.orchestrator) == (history.member, EXPORT_ORCHESTRATOR)
+            and (group.listed or history.is_export(decision.body.epoch, group.asset))
+        )
 
     def _refine_classes(
         self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]
@@ -565,7 +592,7 @@ class IntentRowBuilder:
             row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
             row.workloads = row.images = row.written_by = row.stop_causes = row.stops = ()
             row.partitions_withheld, row.rows_made = 0, 0
-            row.decision = row.own_word = row.text = row.status = ""
+            row.decision = row.own_word = row.text = row.status = row.delivery = ""
             _append_row_text(row, "" if is_approval else self.format_decline_reason(response))
         if (removal_epoch := self.history.find_key_removal_epoch(response)) is not None:
             _append_row_text(row, self.history.wording("row.void_answer", epoch=removal_epoch))
@@ -819,7 +846,7 @@ def build_copy_row(
         row.classes = sort_unique(
             _collect_classes(history, epoch, version.body.asset, state, version.body.content.columns)
         )
-        if outcome == "copied" and history.format_version >= RETURNED_COLUMNS_FORMAT:
+        if outcome in ("copied", DELIVERY_OUTCOME) and history.format_version >= RETURNED_COLUMNS_FORMAT:
             row.classes_left = sort_unique(find_version_classes(history, epoch, version))
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS else 0
@@ -840,6 +867,9 @@ def build_copy_row(
             member=header.member,
             action=action,
         )
+    elif outcome == DELIVERY_OUTCOME:
+        delivery = read_delivery(version, root, row_source.delivery_details) if version is not None else None
+        set_delivery_fields(row, delivery, wording)
     elif outcome == "looked":
         row.looked_by = (who,)
     elif outcome not in ("result_waits", "may_fetch"):

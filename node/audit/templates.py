@@ -10,7 +10,7 @@ from functools import cache
 import msgspec
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_templates
-from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
+from comity.node.audit.wording import FIRST_OVERLAY_FORMAT, NEWEST_FORMAT, read_frozen_toml
 
 
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -58,4 +58,11 @@ def load_templates(format_version: int = NEWEST_FORMAT) -> dict[str, ReportTempl
         return msgspec.convert(
             read_legacy_templates(format_version, read_frozen_toml), dict[str, ReportTemplate]
         )
-    return msgspec.convert(read_frozen_toml(f"templates_{format_version}.toml"), dict[str, ReportTemplate])
+    templates = read_frozen_toml(f"templates_{format_version}.toml")
+    if format_version >= FIRST_OVERLAY_FORMAT:
+        overlay = templates
+        templates = msgspec.to_builtins(load_templates(format_version - 1))
+        for name, changes in overlay.items():
+            for requirement in templates[name]["demands"]:
+                requirement.update(changes.get(requirement["at"], {}))
+    return msgspec.convert(templates, dict[str, ReportTemplate])

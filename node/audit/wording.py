@@ -6,8 +6,8 @@ can change at any time. Text that a report only stores, such as `coverage` in `s
 and may change.
 
 A new format is required to change a released format's phrases or templates, or to add a sentence for a new cause code.
-To create a format, copy the newest files, increment `NEWEST_FORMAT`, allow the new number in `FolderStatement`, and
-write new test vectors.
+To create a format, add files with the phrases and template fields that differ from the previous format, increment
+`NEWEST_FORMAT`, allow the new number in `FolderStatement`, and write new test vectors.
 
 Spec: docs/spec/report.md section 9.
 """
@@ -25,7 +25,9 @@ from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phr
 from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-NEWEST_FORMAT: Final = 8
+NEWEST_FORMAT: Final = 9
+FIRST_OVERLAY_FORMAT: Final = 9
+"""The first format whose files contain only the differences from the previous format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,11 @@ def load_wording(format_version: int) -> Wording:
     """Load the frozen phrases for the given audit report format version."""
     if format_version <= LAST_LEGACY_FORMAT:
         return Wording(read_legacy_phrases(format_version, read_frozen_toml))
-    return Wording(read_frozen_toml(f"phrases_{format_version}.toml"))
+    sections = read_frozen_toml(f"phrases_{format_version}.toml")
+    if format_version >= FIRST_OVERLAY_FORMAT:
+        for name, phrases in load_wording(format_version - 1).sections.items():
+            sections[name] = {**phrases, **sections.get(name, {})}
+    return Wording(sections)
 
 
 def read_frozen_toml(name: str) -> dict[str, Any]:

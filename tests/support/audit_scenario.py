@@ -110,7 +110,7 @@ def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
                 ReportWriter(
                     folder, statement, report_sources.store, report_sources.history, report_sources.bundler
                 ),
-                list(read_report_rows(folder)),
+                list(read_report_rows(folder, statement)),
             )
             for row in rows:
                 writer.tally.add_row(row)

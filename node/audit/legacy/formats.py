@@ -1,4 +1,4 @@
-"""Describes how report formats 1 to 7 differ from the current format in their columns, phrases, and templates."""
+"""Describes how report formats 1 to 8 differ from the current format in their columns, phrases, and templates."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ LAST_COLUMNS: Final = {
     5: "vouched_by",
     6: "classes_left",
     7: "images",
+    8: "stops",
 }
 """The last column of each format that has only some of the current columns."""
 _CAUSES_ADDED_IN_6: Final = ("columns_listed", "columns_unlisted", "personal_kept")
