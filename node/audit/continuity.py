@@ -161,7 +161,11 @@ def _compute_earlier_verdict(
             " ask the operator for a full report."
         )
     earlier_verdict = compute_log_verdict(
-        earlier.folder, earlier.audit, earlier.roots, read_report_rows(earlier.folder, earlier.audit), progress
+        earlier.folder,
+        earlier.audit,
+        earlier.roots,
+        read_report_rows(earlier.folder, earlier.audit),
+        progress,
     )
     nodes = [{log.node for log in logs if log.node} for logs in (earlier_verdict.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):

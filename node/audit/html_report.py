@@ -99,6 +99,7 @@ def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerd
     witnesses that are coalition members.
     """
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
+    style += "\n".join(audit.wording.sections.get("style", {}).values())
     title = _escape(tally.template.title if tally.template is not None else audit.wording("page.title"))
     headline = build_headline(audit, verdict, tally.unproved)
     parts = [

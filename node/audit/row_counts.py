@@ -27,7 +27,7 @@ DEFAULT_GROUPINGS: Final = (
     Requirement("", "", by=("purpose",)),
     Requirement("", "", by=("member", "requester", "orchestrator")),
 )
-DELIVERY_GROUPING: Final = Requirement("", "", by=("asset", "recipient"), outcomes=(DELIVERY_OUTCOME,))
+DELIVERY_GROUPING: Final = Requirement("", "", by=("asset", "destination"), outcomes=(DELIVERY_OUTCOME,))
 
 
 class RowTally:
@@ -89,12 +89,14 @@ class RowTally:
     def _get_group_value(self, row: ReportRow, name: str) -> str:
         if name == "status":
             return row.status or self.wording("totals.no_status")
-        if name == "recipient" and row.outcome == DELIVERY_OUTCOME:
+        if name in ("recipient", "destination") and row.outcome == DELIVERY_OUTCOME:
             destination = row.destination or self.wording("delivery.unavailable")
             return self.wording("delivery.destination_cell", destination=destination)
         if name == "recipient" and row.classes_left:
             if row.declared_recipient and self.has_statuses:
                 return self.wording("policy.recipient_cell", name=row.declared_recipient)
+            if row.delivery:
+                return self.wording("delivery.status_cell", status=row.delivery)
             return row.recipient or self.wording("page.not_recorded")
         if name == "columns_withheld" and self._uses_returned_columns:
             # A version's record may count a withheld column without giving its name.

@@ -1,4 +1,4 @@
-"""Verify an audit report of forms 4 to 8 by docs/spec/report.md, without the product's code."""
+"""Verify an audit report of forms 4 to 9 by docs/spec/report.md, without the product's code."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 from reader import Bundle, fingerprint, read_roots, verified
-from reader_forms import TYPE, Bad, decode, key_id
+from reader_forms import TYPE, Bad, decode, encode, key_id
 from reader_records import Record, need, valid
 
 UNCHECKED = (
     "report.html, the policies' JSON, and whether the statement lists further files",
     (
         "all columns but at, outcome, asset, member, purpose, decision, answer, versions, votes,"
-        " and a decision's status and stops"
+        " a decision's status and stops, and the details of an upload"
     ),
     "whether rows are missing under a filter",
     "proofs of two histories, the operator's note of a copied store, and the votes' judgements",
@@ -130,6 +130,42 @@ def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator
         if counts and subjects.get(outcome, version.id) in header["subject"]:
             row = new_row(outcome, header["at"], asset=asset, member=member, versions=[version.id.hex()])
             yield row | {"purpose": version.header["governance"]["purpose"]}
+
+
+def is_upload(header: Map, body: Map, statement: Map) -> bool:
+    """Check whether a record has the shape of the reporting member's delivery (section 4.3)."""
+    shape = header["kind"], body.get("claim"), header.get("outcome"), len(header.get("subject", []))
+    is_own = statement["v"] >= 9 and header["member"] == statement["member"]
+    return is_own and shape == ("observation", "delivery_reported", "observed", 1)
+
+
+def derive_upload_row(record: Record, row: Map, about: list[Record], records: Records) -> Map:
+    """Return the row of a delivery, and check the details that `row` discloses (section 4.3)."""
+    (version,) = (r for r in about if [r.id] == record.header["subject"])
+    member = record.header["member"]
+    need(not credentials(record, records), "a person signed a delivery")
+    need((version.header["outcome"], version.header["member"]) == ("promoted", member), "a foreign delivery")
+    names = ("destination", "uploaded_sha256", "uploaded_bytes", "delivery_salt")
+    destination, digest, size, salt = (row[name] for name in names)
+    if (destination, digest, size, salt) != ("", "", None, ""):
+        details = {
+            "destination": destination,
+            "salt": bytes.fromhex(salt),
+            "sha256": bytes.fromhex(digest),
+            "size": size,
+        }
+        need(
+            sha(b"comity delivery v1" + encode(details)) == record.body["shown"],
+            "a delivery's details differ",
+        )
+    return new_row(
+        "delivery_reported",
+        record.header["at"],
+        asset=version.body["asset"],
+        member=member,
+        versions=[version.id.hex()],
+        purpose=version.header["governance"]["purpose"],
+    )
 
 
 def read_stop_outputs(header: Map, body: Map) -> set[int]:
@@ -249,7 +285,7 @@ class Report:
         self.roots, self.digest = read_roots(files["roots.toml"]), sha(files["statement.json"])
         need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
-        need(statement["v"] in {4, 5, 6, 7, 8} and statement["claim"] == "audit", "the form is unknown")
+        need(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
         self.member, self.log, question = statement["member"], statement["log"], statement["question"]
         self.since, self.before = question["since"], question["before"]
         self.complete = self.log["headers"] is not None and not any(question[name] for name in FILTERS)
@@ -403,6 +439,7 @@ class Report:
         warning = warning if self.statement["v"] >= 7 else "No bundle proves this row."
         for row in self.rows:
             need(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
+            need(("delivery" in row) == (self.statement["v"] >= 9), "a row has the columns of another form")
             groups.setdefault(row["record"], []).append(row)
             need(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
         need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
@@ -435,6 +472,8 @@ class Report:
             classes = range(len(record.body["classes"]))
             derived = [row for i in classes for row in class_rows(record, i, about, records, self.statement)]
             need(not self.complete or len(rows) >= len(derived), "a record lacks one of its rows")
+        elif is_upload(record.header, record.body, self.statement):
+            derived = [derive_upload_row(record, rows[0], about, records)]
         else:
             need(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
             derived = list(copy_rows(record, about, records))
@@ -481,6 +520,8 @@ class Report:
                 claim = decode(bodies[place])["claim"], outcome
                 if claim in ANSWERS:
                     shown = subject not in records or name in answers
+                elif is_upload(header, decode(bodies[place]), self.statement):
+                    self.gap |= name not in records
                 elif claim in COPIES and name not in records:
                     shown = self.gap = COPIES[claim] in WRITERS_ONLY
                 elif (

@@ -9,6 +9,7 @@ import sys
 import time
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import trio
@@ -18,12 +19,18 @@ from audit_scenario import read_decision_rows, resign_report, run_audit_scenario
 from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
 from node_barrier import install_barrier
-from status_scenario import create_status_report, write_report_without_stops
+from status_scenario import (
+    create_status_report,
+    run_exports,
+    write_report_without_deliveries,
+    write_report_without_stops,
+)
 from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, REFUSAL_FILTER
-from study_coalitions import wait_until_truthy
+from study_coalitions import run_study_harness, wait_until_truthy
 from two_day_reports import create_two_day_reports
 
 ROOT = Path(__file__).parents[2]
@@ -33,6 +40,7 @@ VECTORS_BY_FORMAT = {
     6: VECTORS / "reports-6",
     7: VECTORS / "reports-7",
     8: VECTORS / "reports-8",
+    9: VECTORS / "reports-9",
 }
 
 
@@ -188,10 +196,35 @@ def _generate_status_reports(place):
     yield "stops", "stops are left out of the rows and bundles", hidden, {}
 
 
+def _generate_delivery_reports(place):
+    with run_study_harness() as here:
+        north, institute = run_exports(here)
+        node, report = SimpleNamespace(home=NodeDirectory(north.home)), place / "deliveries"
+        north.comity("audit", "--template", "hipaa", "--out", report)
+        yield "deliveries", "a reported upload, and one that is not confirmed", report, {}
+        institute.comity("audit", "--out", place / "partner")
+        yield "partner", "a partner's exports", place / "partner", {}
+        edited = tamper_and_resign_report(report, node, "decisions.jsonl", "hidden-bucket", "other-bucket")
+        edited = tamper_and_resign_report(edited, node, "decisions.jsonl", "hidden-bucket", "other-bucket")
+        yield "destination", "a destination in all files", resign_report(edited, node, with_page=True), {}
+        hidden = write_report_without_deliveries(north, place / "hidden")
+        yield (
+            "upload",
+            "an upload is left out, which is a gap",
+            resign_report(hidden, node, with_page=True),
+            {},
+        )
+
+
 def write_vectors(out):
     out.mkdir()
     vectors = []
-    for reports in (_generate_two_day_reports, _generate_month_reports, _generate_status_reports):
+    for reports in (
+        _generate_two_day_reports,
+        _generate_month_reports,
+        _generate_status_reports,
+        _generate_delivery_reports,
+    ):
         with create_short_temp_dir() as place, capture_logs():
             for name, change, folder, options in reports(place):
                 shutil.make_archive(str(out / name), "zip", folder)

@@ -1,4 +1,4 @@
-"""Runs steps that end in every status of an audit report row, for report tests and vectors."""
+"""Runs steps that end in every status and delivery status of an audit report row, for report tests and vectors."""
 
 from pathlib import Path
 from typing import Any
@@ -22,19 +22,25 @@ from comity.node.client import (
     StartRequest,
     StepResponse,
 )
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryRequest, ExportRoute
 from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.stops import STOP_CLAIM, Stop, StopStatus
+from comity.protocol.serialization.identifiers import sha256
 from command_line import run_comity
 from in_process_nodes import InProcessNode, create_signing_context
 from memory_coalition import build_policy_body
+from node_barrier import settle
+from study_coalitions import INSTITUTE, NORTH, StudyHarness, StudyMember, build_policy_toml
 
 VENDOR = "=Mail <b>Vendor</b>"
 POLICY = build_policy_body(
     assets=(*build_policy_body().assets, AssetRule("*/export/**", "outgoing", declared_recipient=VENDOR)),
     purposes=PURPOSES_WITH_EXECUTION_MODES,
 )
+DESTINATION = '=s3://hidden-bucket/<b>"Müller"</b>,@vendor.csv'
+EXPORT_POLICY = build_policy_toml({"*/exports/**": "outgoing", "*/lists/**": "internal"})
 
 
 class StepRunner:
@@ -142,4 +148,34 @@ def write_report_without_stops(node: InProcessNode, folder: Path, *options: obje
         patched.setattr("comity.node.audit.row_sources.read_stop", lambda *_: None)
         patched.setattr("comity.node.audit.missing_rows.parse_stop", lambda _: None)
         run_comity("audit", "--home", node.home.path, "--out", folder, *options)
+    return folder
+
+
+def record_export(member: StudyMember, asset: str, destination: str = DESTINATION) -> DeliveryRequest:
+    """Record a version as `comity export` does, and return the request that confirms its delivery."""
+    route = ExportRoute("/data/customers.csv", destination)
+    step = member.step(asset, orchestrator=EXPORT_ORCHESTRATOR, route=route)
+    version = member.record_outputs(step)[asset].actuation
+    settle()
+    return DeliveryRequest(version, destination, sha256(b"rows").hex(), len(b"rows"))
+
+
+def run_exports(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
+    """Create two members. The first delivers an export, leaves one unconfirmed, and writes two other assets."""
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition("study", [north, institute], EXPORT_POLICY)
+    north.bridge.confirm_delivery(record_export(north, "exports/sent"))
+    record_export(north, "exports/unconfirmed")
+    north.make("lists/optouts", orchestrator=EXPORT_ORCHESTRATOR)
+    north.make("exports/pipeline")
+    settle()
+    return north, institute
+
+
+def write_report_without_deliveries(member: StudyMember, folder: Path) -> Path:
+    """Write the report of a modified program that leaves deliveries out of its rows and bundles, and conceals that."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("comity.node.audit.row_sources.DELIVERY_FORMAT", 99)
+        patched.setattr("comity.node.audit.row_sources.is_delivery_observation", lambda *_: False)
+        member.comity("audit", "--out", folder)
     return folder

@@ -20,7 +20,7 @@ LIVE_MODULES = re.compile(
 """The modules to reword. The strings in `audit.html_report` are markup, and those in `catalog` include keys."""
 PROSE = re.compile(r"[A-Za-z]{2,}[,.:]? [A-Za-z]+|^[,;]? [a-z]+ ")
 NOT_PROSE = re.compile(r"[\\\[=]|\b(SELECT|FROM|WHERE|CREATE|INSERT|DELETE|PRAGMA)\b")
-STATUS_CODES = ("partly written", "never reported")
+STATUS_CODES = ("partly written", "never reported", "not confirmed")
 read_code = SourceFileLoader.get_code
 
 

@@ -15,11 +15,11 @@ import pytest
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.reason_messages import describe_report_reason
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT
-from comity.node.audit.rows import PERMIT_USE_FORMAT, STATUS_FORMAT
+from comity.node.audit.rows import DELIVERY_FORMAT, PERMIT_USE_FORMAT, STATUS_FORMAT
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.templates import load_templates
-from comity.node.audit.wording import load_wording
+from comity.node.audit.wording import FIRST_OVERLAY_FORMAT, load_wording, read_frozen_toml
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from report_vectors import ROOT, VECTORS_BY_FORMAT, hash_file, list_phrases, list_wording
 from system_tools import TOOL_TIMEOUT_S
@@ -113,9 +113,23 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
                 continue
             if key.startswith(("stop.", "use.", "policy.", "totals.")) and form < STATUS_FORMAT:
                 continue
+            if key.startswith("delivery.") and form < DELIVERY_FORMAT:
+                continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):
                 assert list_placeholders(phrases[name]) <= values, (form, name)
+
+
+@pytest.mark.parametrize("form", range(FIRST_OVERLAY_FORMAT, CURRENT_FORMAT + 1))
+def test_overlay_contains_only_changes_and_all_of_them_apply(form: int) -> None:
+    phrases = read_frozen_toml(f"phrases_{form}.toml")
+    assert len({*list_phrases(form)} - {*list_phrases(form - 1)}) == sum(map(len, phrases.values()))
+    for name, changes in read_frozen_toml(f"templates_{form}.toml").items():
+        for at, fields in changes.items():
+            (old,) = (entry for entry in load_templates(form - 1)[name].demands if entry.at == at)
+            (new,) = (entry for entry in load_templates(form)[name].demands if entry.at == at)
+            changed = {field for field in old.__struct_fields__ if getattr(old, field) != getattr(new, field)}
+            assert changed == fields.keys(), (name, at)
 
 
 def test_format_7_changes_only_the_text_of_format_6() -> None:
