@@ -5,10 +5,13 @@ and refusals allowed are those in `tests/support/fidelity/conversions.py`. `COMI
 each store, and `COMITY_SEED` the first of them. To replay a failure and print what was compared, run:
 
     COMITY_SEED=7 COMITY_SEEDS=1 scripts/test tests/test_data_fidelity.py -n0 -s -k '[parquet]'
+
+The tests of `comity export` use fixed columns instead, and compare the delivered file with the source's values.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import traceback
 from contextlib import ExitStack
@@ -20,16 +23,20 @@ import dagster as dg
 import duckdb
 import pandas as pd
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+import comity
 from comity.dagster_bridge import govern
 from fidelity.conversions import CONVERSIONS, Effect
 from fidelity.engines import compare_in_engine, load_table
-from fidelity.frames import CLASSES
+from fidelity.export_values import read_delivered_file
+from fidelity.exports import EXPORT_RESTRICTIONS, FORMATS, SOURCES, Exporter, run_export_site
+from fidelity.frames import CLASSES, convert_from_arrow, convert_to_arrow
 from fidelity.scenarios import STORES, Comparison, Scenario
 from fidelity.stores import Transfer, run_site
 from fidelity.tables import LEVELS, RESTRICTIONS, SHAPES, generate_table
-from warehouse_clinic import CODE
+from warehouse_clinic import CODE, open_step
 from warehouses import FAKESNOW_WARNS, Warehouse
 
 pytestmark = [
@@ -141,3 +148,96 @@ def test_allowed_data_is_unchanged_in_dbt_models(get_site, tmp_path, monkeypatch
             )
             differences = list(compare_in_engine(warehouse, "given", f"by_{name}", name, ids, enums))
             assert not differences, f"seed {FIRST_SEED}, {name}"
+
+
+@pytest.fixture(scope="module")
+def export_node():
+    with run_export_site() as node:
+        yield node
+
+
+@pytest.fixture
+def exporter(export_node, tmp_path):
+    return Exporter(export_node, tmp_path)
+
+
+def mark_source(source: str):
+    return pytest.param(source, marks=[pytest.mark.xdist_group(source)] * (source == "postgresql"))
+
+
+def require_no_problems(problems) -> None:
+    if text := "\n".join(problems):
+        pytest.fail(text, pytrace=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", map(mark_source, SOURCES))
+def test_export_command_delivers_allowed_data_unchanged(exporter, thorough, source):
+    cases = list(itertools.product(EXPORT_RESTRICTIONS, FORMATS))
+    if not thorough:
+        # Each format is tried without restrictions, and the sources take turns through the other cases.
+        cases = cases[: len(FORMATS)] + cases[len(FORMATS) + SOURCES.index(source) :: len(SOURCES)]
+    problems = []
+    for restriction, file_format in cases:
+        problems += exporter.find_differences(source, file_format, restriction)
+    require_no_problems(problems)
+    assert exporter.counts["values"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file_format", ["parquet", "csv"])
+@pytest.mark.parametrize("source", [mark_source(source) for source in SOURCES if source != "csv"])
+def test_export_command_refuses_a_column_instead_of_changing_it(exporter, source, file_format):
+    require_no_problems(exporter.find_silent_changes(source, file_format))
+    assert exporter.counts.total()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
+def test_export_command_delivers_a_recorded_table_with_its_pandas_index(exporter, tmp_path, store):
+    # These columns are subject to conversions or refusals in `CONVERSIONS`.
+    converted = ["record", "levels", "rank", *["numbers", "vector", "wait"] * (store == "duckdb")]
+    table = generate_table(Random(FIRST_SEED), "full", 0).drop_columns(converted)
+    frame = convert_from_arrow(table, "pandas").iloc[::-1]
+    location = tmp_path / "tables.duckdb" if store == "duckdb" else comity.Files(tmp_path, format=store)
+    with open_step(exporter.node, outputs=[f"stored/{store}_table"], store=location) as step:
+        step.write(f"stored/{store}_table", frame.set_index(["id", "secret"]))
+    path = tmp_path / f"stored/{store}_table.{store}"
+    options = (
+        ["--from", location, "--table", "stored.duckdb_table"] if store == "duckdb" else ["--from", path]
+    )
+    wanted = read_delivered_file(path) if store == "csv" else convert_to_arrow(frame)
+    require_no_problems(exporter.compare_export(options, wanted))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "index",
+    [
+        pytest.param(pd.Index([5, 3], name="id"), id="named"),
+        pytest.param(pd.RangeIndex(10, 12, name="id"), id="named-range"),
+        pytest.param(pd.MultiIndex.from_arrays([["b", "a"], [2, 1]], names=["ward", "id"]), id="levels"),
+        pytest.param(pd.Index([7, 3]), id="row-numbers"),
+    ],
+)
+def test_export_command_delivers_the_index_of_a_file_that_pandas_wrote(exporter, tmp_path, index):
+    frame = pd.DataFrame({"words": ["a", "b"]}, index=index)
+    frame.to_parquet(tmp_path / "given.parquet")
+    levels = [name for name in index.names if name]
+    wanted = convert_to_arrow(frame.reset_index()[["words", *levels]])
+    require_no_problems(exporter.compare_export(["--from", tmp_path / "given.parquet"], wanted))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "columns",
+    [
+        pytest.param({"words": pa.array([], pa.string()), "day": pa.array([], pa.date32())}, id="no-rows"),
+        pytest.param({"words": ["a", None, None], "id": [1, None, None]}, id="rows-of-nulls"),
+        pytest.param({"words": ["a", None, "", "NA", " "]}, id="one-column"),
+        pytest.param({"id": range(70_000, 0, -1), "special": [None, 0.1] * 35_000}, id="many-batches"),
+    ],
+)
+def test_export_command_delivers_a_table_of_any_shape(exporter, tmp_path, columns):
+    pq.write_table(pa.table(columns), tmp_path / "given.parquet", row_group_size=9_999)
+    require_no_problems(exporter.compare_export(["--from", tmp_path / "given.parquet"], pa.table(columns)))

@@ -34,7 +34,8 @@ from dagster_databases import close_databases, speed_up_dagster_databases
 from data_flow.approval_operations import ApprovalOperations, draw_approval_episode
 from data_flow.claim_operations import ClaimOperations
 from data_flow.deployment import STUDY
-from data_flow.list_operations import ListOperations
+from data_flow.export_episodes import EXPORT_EPISODES, EXPORT_EXERCISES
+from data_flow.export_operations import ExportOperations
 from data_flow.operations import STATEMENTS, TABLES
 from data_flow.oracle import PEOPLE, SPELLINGS, Rules, format_findings
 from data_flow.relation_operations import RelationOperations
@@ -235,7 +236,9 @@ IN_ENGINES = [
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
 
-class AllOperations(ApprovalOperations, ListOperations, ClaimOperations, ViewOperations, RelationOperations):
+class AllOperations(
+    ApprovalOperations, ExportOperations, ClaimOperations, ViewOperations, RelationOperations
+):
     """The operations of all modules, on one deployment."""
 
     def clean_up(self):
@@ -385,6 +388,20 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
                 missing = set(episode.exercises) - set(done - before)
                 operations.oracle.expect(not missing, "an episode is incomplete", episode.name, missing)
     assert not findings, format_findings(findings)
+
+
+@pytest.mark.parametrize("coalitions", [1, 2])
+def test_export_command_sends_only_permitted_data(coalitions, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    findings, done = {}, Counter()
+    with create_short_temp_dir() as place:
+        operations = AllOperations(place, coalitions, findings, done)
+        with closing(operations.at):
+            for operation in [("begin",), *EXPORT_EPISODES[coalitions]]:
+                operations.do(*operation)
+    print(f"done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    assert not findings, format_findings(findings)
+    assert [name for name in EXPORT_EXERCISES[coalitions] if not done[name]] == []
 
 
 APPROVALS = [

@@ -26,4 +26,12 @@ These modules add the operations after which a record may no longer describe the
 | `relation_operations` | Building a dbt export with another target, as a version, or without Comity. |
 | `claim_operations` | Comparing `comity why`, the web UI's API, and reports with the stored tables. |
 | `table_episodes` | The fixed episodes for CI, and the generator of random ones. |
+
+These modules add `comity export`:
+
+| Module | Contents |
+|---|---|
+| `export_sources` | The command's sources, with and without records, and a watch on its temporary directory. |
+| `export_operations` | Running the command, and searching its destination, bundle, and output, and partners' nodes. |
+| `export_episodes` | The fixed episodes for CI, and the generator of random ones. |
 """

@@ -333,15 +333,11 @@ class Deployment:
 
     def call_script_function(self, function, *arguments, member="clinic"):
         """Call the function named `function` in the deployment's `script.py`, and return its result and log output."""
-        log_output, log = io.StringIO(), logging.getLogger("comity")
-        log.addHandler(handler := logging.StreamHandler(log_output))
         try:
-            with override_environment(self._build_node_variables(member)):
+            with capture_step_log() as log_output, override_environment(self._build_node_variables(member)):
                 runpy.run_path(str(self.place / "code/script.py"))[function](self.place, *arguments)
         except StepError as exc:
             return RunResult(success=False, said=f"{log_output.getvalue()}Comity: {exc} {exc.causes}")
-        finally:
-            log.removeHandler(handler)
         return RunResult(success=True, said=log_output.getvalue())
 
     def execute(self, batch, victims=None):
@@ -359,6 +355,18 @@ class Deployment:
     def agent(self):
         self._agent = self._agent or Agent(self.place / "clinic", self.place / "agent.pem")
         return self._agent
+
+
+@contextmanager
+def capture_step_log():
+    """Yield a buffer that receives what Comity logs in this process."""
+    output = io.StringIO()
+    handler = logging.StreamHandler(output)
+    logging.getLogger("comity").addHandler(handler)
+    try:
+        yield output
+    finally:
+        logging.getLogger("comity").removeHandler(handler)
 
 
 def run_assets(definitions, assets, partition=None, instance=None, tags=None):

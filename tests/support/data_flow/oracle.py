@@ -50,6 +50,7 @@ class Rules:
         each_version: whether the partner receives only the versions that a person has approved.
         days: the withdrawal list's grace period (`within_days`).
         sealed: whether `people` and everything derived from it are sealed.
+        seals_sources: whether the source tables, such as `people`, are sealed even if `sealed` is false.
         lines: whether the rules are written as `policy.toml` settings, which mask email addresses, instead of in Cedar.
             Rules for `agents` require Cedar.
         closed: the exports' column allowlist, if any: a `careful` one, or a `hasty` one that also keeps email
@@ -68,6 +69,7 @@ class Rules:
     lines: bool = False
     closed: str = ""
     gated: bool = False
+    seals_sources: bool = False
 
     def combine_with(self, other):
         closed = max(self.closed, other.closed)

@@ -68,6 +68,7 @@ def write_policy(folder, rules, *, own, number):
     sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed + 'closed = ["outgoing"]\n' * bool(
         rules.closed
     )
+    sealed += 'sealed = ["health"]\n' * (rules.seals_sources and not rules.sealed)
     (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{sealed}{assets}{purposes}')
     (folder / "policy.cedar").write_text(PERMITS + "".join(_iter_cedar_rules(rules)))
 

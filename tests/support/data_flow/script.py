@@ -67,6 +67,11 @@ def in_postgresql(place, warehouse):
         step.write(output.name, warehouse.query("select * from {s}.people"))
 
 
+def write_output(place, output, value):
+    with comity.step(outputs=[output], store=place / "own", wait_max_s=3.0) as step:
+        step.write(output.name, value)
+
+
 def write_row_count(place, source):
     store = comity.Files(place / "own", exchange=place / "copies", publish=["out/files"])
     with comity.step(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from data_flow.export_episodes import draw_export_episode
 from data_flow.oracle import PEOPLE, Rules
 from data_flow.tables import EDITS, EXPORTED_TABLES, STORED_TABLES
 
@@ -175,8 +176,14 @@ FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 def draw_episodes(random, members, count):
     """Return the operations of `count` episodes under new rules, drawn with the `random.Random` instance `random`."""
     draws = random.choices(
-        (_draw_table_episode, _draw_list_episode, _draw_view_episode, _draw_relation_episode),
-        (20, 2, 1, 2),
+        (
+            _draw_table_episode,
+            _draw_list_episode,
+            _draw_view_episode,
+            _draw_relation_episode,
+            draw_export_episode,
+        ),
+        (20, 2, 1, 2, 4),
         k=count,
     )
     operations = [("change_rules", _draw_rules(random, listed=False))]

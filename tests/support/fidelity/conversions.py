@@ -82,6 +82,8 @@ CONVERSIONS = [
     Conversion("Times", Effect.RETYPED, ["seconds", "nanos", "zoned", "clock", "wait"], ["csv"]),
     Conversion("Categories", Effect.UNORDERED, CATEGORIES, ["csv"]),
     Conversion("Lists, structs, and bytes", Effect.TEXT, [*NESTED, "raw"], ["csv"]),
+    # Only the tests of `comity export` have such a table, and they read the file themselves.
+    Conversion("Nulls in a single column", Effect.TEXT, [], ["csv"]),
     Conversion("Columns without values", Effect.UNTYPED, ALL, ["csv"]),
     Conversion("Database tables", Effect.UNTYPED, ALL, ["sqlite", "snowflake"]),
     Conversion("Database tables", Effect.UNTYPED, ALL, ENGINES, readers=["pandas"]),
@@ -103,6 +105,15 @@ CONVERSIONS = [
     Conversion("Agent queries", Effect.UNTYPED, ["wait"], readers=["agent"]),
     Conversion("Agent queries", Effect.UNORDERED, ["color"], readers=["agent"]),
 ]
+
+
+def list_refusable_exports(file_format: str) -> list[str]:
+    """Return the columns in `export_columns` for which `comity export` may fail with an error that names them."""
+    always = ["document", "record", "hours", "months"]
+    if file_format == "parquet":
+        return always
+    days = ["late_day", "latest_day", "bc_day", "infinite_day", "days"]
+    return [*always, *days, "late_moment", "infinite_moment", "infinite_zoned", "midnight"]
 
 
 def find_effects(
