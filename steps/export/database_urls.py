@@ -82,4 +82,6 @@ def _connect_to_snowflake(driver: Any, url: str) -> AbstractContextManager[Any]:
     options: dict[str, Any] = {name: unquote(value) for name, value in from_url.items() if value}
     if password := os.environ.get(SNOWFLAKE_PASSWORD_VARIABLE):
         options.setdefault("password", password)
-    return closing(driver.connect(**options | dict(parse_qsl(parts.query))))
+    for name, value in parse_qsl(parts.query):
+        options[name] = {"true": True, "false": False}.get(value.lower(), value)
+    return closing(driver.connect(**options))

@@ -1,8 +1,8 @@
-"""Uploads an export's file to a local directory, an S3 bucket, or an SFTP server, and replaces it atomically.
+"""Uploads an export's file to a local directory, a bucket, or an SFTP server, and replaces it atomically.
 
 The destination changes in a single operation, the commit, after all bytes have been sent and their hash has been
-checked. The commit is a rename or an S3 request. fsspec's file objects aren't used, because they also commit when they
-are closed or garbage collected after an error.
+checked. The commit is a rename or a request to the object store. fsspec's file objects aren't used, because they
+also commit when they are closed or garbage collected after an error.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import re
 import secrets
 import shlex
 import stat
+import tempfile
 import zlib
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
@@ -82,8 +83,10 @@ def require_reachable(destination: FileUrl) -> None:
         if destination.local_path is not None:
             _require_local_destination(destination.local_path)
             return
-        _require_supported_scheme(destination)
         with destination.connect() as client:
+            if destination.scheme not in ("s3", "sftp"):
+                # These drivers can't check a bucket without permission to read it.
+                return
             if destination.scheme == "sftp":
                 # A drop directory may allow nothing but uploads.
                 with contextlib.suppress(PermissionError):
@@ -110,11 +113,11 @@ def upload_file(
         `CommitUnknownError`: if the destination may have been replaced with the complete new file.
         `FileError`, `ConfigError`: if the upload failed, and the destination is unchanged.
     """
-    _require_supported_scheme(destination)
     transfer = _Transfer()
     chunks = _read_verified(source, expected_sha256, on_progress)
     chunks = transfer.measure(_compress(chunks) if destination.is_gzipped else chunks)
-    send = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}[destination.scheme]
+    senders = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}
+    send = senders.get(destination.scheme, _send_to_object_store)
     try:
         with destination.translate_errors("write"):
             send(chunks, destination, transfer)
@@ -125,14 +128,6 @@ def upload_file(
             f"{exc} It is unknown whether the destination has the previous file or the complete new file."
         ) from None
     return UploadedFile(transfer.digest.hexdigest(), transfer.size)
-
-
-def _require_supported_scheme(destination: FileUrl) -> None:
-    if destination.scheme not in ("", "s3", "sftp"):
-        raise ConfigError(
-            f"Cannot export to {destination.display}, because Comity can replace a file atomically only at a local"
-            " path, an s3:// URL, or an sftp:// URL."
-        )
 
 
 def _require_local_destination(path: Path) -> None:
@@ -257,6 +252,15 @@ def _is_running(pid: int) -> bool:
     except OSError as exc:
         return isinstance(exc, PermissionError)
     return True
+
+
+def _send_to_object_store(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
+    """Upload to Google Cloud Storage or Azure, where an object appears only once all of a local file has been sent."""
+    with tempfile.TemporaryFile() as file, destination.connect() as filesystem:
+        file.writelines(chunks)
+        file.seek(0)
+        transfer.may_have_committed = True
+        filesystem.put_file(f"/dev/fd/{file.fileno()}", destination.driver_path)
 
 
 def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:

@@ -171,7 +171,7 @@ def _parse_url(text: str) -> FileUrl:
     if parts is None or scheme not in _DRIVERS or (scheme != "sftp" and (parts["user"] or parts["port"])):
         raise ConfigError(
             "A file's URL must have the form s3://BUCKET/KEY or sftp://USER@HOST:PORT/PATH, without wildcards or a"
-            " query string. A source can also use gs:// or az://. Put credentials in environment variables, such as"
+            " query string. It can also start with gs:// or az://. Put credentials in environment variables, such as"
             " AWS_SECRET_ACCESS_KEY or FSSPEC_SFTP_PASSWORD."
         )
     try:

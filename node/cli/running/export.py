@@ -45,7 +45,8 @@ _FROM_HELP: Final = (
     "A .csv or .parquet file (path or URL), or, with --table, a postgresql:// or snowflake:// URL or a"
     " DuckDB file."
 )
-_TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3:// or sftp:// URL."
+_TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3://, gs://, az://, or sftp:// URL."
+_BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
 _LIST_HELP: Final = (
     "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
     " Can be repeated."
@@ -73,12 +74,7 @@ def export(
     ] = "",
     lists: Annotated[list[str] | None, declare_option("ASSET=SOURCE", _LIST_HELP, "--list")] = None,
     id_column: Annotated[list[str] | None, declare_option("NAME", _ID_COLUMN_HELP)] = None,
-    bundle: Annotated[
-        Path | None,
-        declare_option(
-            "FILE", "Write a bundle for the recipient. It reveals your policy and upstream asset names."
-        ),
-    ] = None,
+    bundle: Annotated[Path | None, declare_option("FILE", _BUNDLE_HELP)] = None,
     source_asset: Annotated[
         str, declare_option("ASSET", "Require the source to match this asset's record.")
     ] = "",

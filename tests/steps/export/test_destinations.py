@@ -1,5 +1,6 @@
 """Tests that an upload replaces a local, S3, or SFTP file completely or not at all, against servers on loopback."""
 
+import contextlib
 import hashlib
 import io
 import os
@@ -13,6 +14,7 @@ import traceback
 import zlib
 from pathlib import Path
 
+import fsspec
 import paramiko
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -383,3 +385,16 @@ def test_rejected_password_is_not_shown_or_logged(destination, monkeypatch, capl
         require_reachable(FileUrl.parse(destination.url.replace("@", f":{password}@")))
 
     assert password not in "".join(traceback.format_exception(raised.value)) + caplog.text
+
+
+def test_other_object_store_receives_only_a_verified_file(monkeypatch):
+    """Use fsspec's in-memory driver, since the drivers for Google Cloud Storage and Azure aren't installed."""
+    store = fsspec.filesystem("memory")
+    monkeypatch.setattr(FileUrl, "connect", lambda _: contextlib.nullcontext(store))
+    url = FileUrl("gs", "outbound", "/vendor.csv")
+    upload_file(io.BytesIO(SMALL), hashlib.sha256(SMALL).hexdigest(), url, lambda _: None)
+    with pytest.raises(FileError):
+        upload_file(io.BytesIO(b"other"), hashlib.sha256(SMALL).hexdigest(), url, lambda _: None)
+
+    assert store.cat("outbound/vendor.csv") == SMALL
+    store.rm("outbound", recursive=True)
