@@ -73,6 +73,7 @@ SETTINGS = {
 """Each setting for the column `x`, with samples of the types that it accepts."""
 ENTRIES = {
     "*/released": EXPORT,
+    "*/sent": EXPORT,
     "*/bare": 'outgoing\nkeep = ["ward", "days"]',
     "*/contacts": 'outgoing\nkeep = ["ward", "a", "b"]\nkeep_personal = ["a"]\nplain = ["b"]',
     "*/everything": 'outgoing\nkeep = ["*"]\npseudonymize = ["id"]',
@@ -433,3 +434,14 @@ def test_files_of_earlier_releases_pass(release, bundle, roots, file, tmp_path):
         for other in ("table-one.proof", "own-report"):
             error = run_comity("verify", tmp_path / other, *options, status=2).json["error"]
             assert "--data" in error["message"]
+
+
+@pytest.mark.usefixtures("_in_process_checks")
+def test_delivered_files_pass_and_their_bundles_omit_the_destination(north):
+    GOOD.assign(name="Ann", id=["1", "2"], email=ADDRESS).to_csv("source.csv", index=False)
+    for file in ("outbound_zq.csv", "outbound_zq.csv.gz", "outbound_zq.parquet"):
+        options = ("--from", "source.csv", "--to", file, "--bundle", "sent.bundle", "--purpose", "study")
+        north.comity("export", "sent", *options)
+        fingerprint = north.comity("coalition", "show", "--coalition", "home")["fingerprint"]
+        assert "masks" in Delivery(Path(file), Path("sent.bundle"), fingerprint).verify()["checked"]
+        assert b"outbound_zq" not in Path("sent.bundle").read_bytes()
