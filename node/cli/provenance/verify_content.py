@@ -72,7 +72,7 @@ class BundleDescriber:
         if len(versions) != 1 or versions[0].record.header.outcome != "promoted":
             return None
         permitted = find_permitted_partition(versions[0].body, self._find)
-        return permitted and (versions[0].body.content, permitted)
+        return None if permitted is None else (versions[0].body.content, permitted)
 
     def describe_version(self, record_id: bytes) -> dict[str, str]:
         """Describe a version's digest, columns, and restrictions, as text keyed by field name.

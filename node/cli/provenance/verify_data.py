@@ -123,23 +123,24 @@ def _decompress(path: Path, chunks: Iterator[bytes], size: int) -> Iterator[byte
     decompressor, remaining = zlib.decompressobj(zlib.MAX_WBITS | 16), size + 1
     # No compressor adds this much, but empty blocks could pad a file without limit.
     compressed_max = 2 * size + 1_024
-    pending = next(chunks)
+    pending, is_complete = next(chunks), False
     if int.from_bytes(pending[3:4]) & _GZIP_FIELD_FLAGS:
         raise build_error(
             "has a file name, a comment, or extra data in its gzip header, which no record covers"
         )
-    while remaining and not decompressor.eof:
+    while remaining and not is_complete:
         try:
             output = decompressor.decompress(pending, min(remaining, _CHUNK_BYTES))
         except zlib.error:
             raise build_error("is a corrupted gzip file") from None
-        if not (pending or output or decompressor.eof):
+        is_complete = decompressor.eof
+        if not (pending or output or is_complete):
             raise build_error("is a truncated gzip file")
         compressed_max -= len(pending) - len(decompressor.unconsumed_tail)
         remaining -= len(output)
         yield output
         pending = decompressor.unconsumed_tail or next(chunks, b"")
-        if decompressor.unused_data or (decompressor.eof and pending) or compressed_max < 0:
+        if decompressor.unused_data or (is_complete and pending) or compressed_max < 0:
             raise build_error(
                 "contains padding, trailing bytes, or a second gzip member, which no record covers"
             )
