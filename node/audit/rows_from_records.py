@@ -394,7 +394,9 @@ class IntentRowBuilder:
         if self.history.format_version >= WORKLOADS_FORMAT:
             observations = self.row_source.workload_observations
             _append_row_text(row, *set_workload_fields(row, versions, observations, self.history.wording))
-        if versions and self._expects_delivery(group, decision):
+        # A partner's deliveries may never reach this node, so their absence means nothing.
+        is_own_export = (row.member, row.orchestrator) == (self.history.member, EXPORT_ORCHESTRATOR)
+        if versions and is_own_export and self.history.format_version >= DELIVERY_FORMAT:
             deliveries = self.row_source.deliveries
             _append_row_text(row, set_delivery_status(row, versions, deliveries, self.history.wording))
             proofs = self.row_source.proofs.setdefault(row.asset, set())
@@ -403,18 +405,6 @@ class IntentRowBuilder:
         supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
-
-    def _expects_delivery(self, group: PartitionGroup, decision: StoredRecord) -> bool:
-        """Check whether the reporting organization's `comity export` wrote an output in order to upload it.
-
-        A partner's deliveries may never reach this node. The command also imports lists, which it doesn't upload.
-        """
-        history, intent = self.history, self.intent
-        return (
-            history.format_version >= DELIVERY_FORMAT
-            and (intent.member, intent.body.run.orchestrator) == (history.member, EXPORT_ORCHESTRATOR)
-            and (group.listed or history.is_export(decision.body.epoch, group.asset))
-        )
 
     def _refine_classes(
         self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]

@@ -166,7 +166,7 @@ def run_exports(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
     here.create_coalition("study", [north, institute], EXPORT_POLICY)
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     record_export(north, "exports/unconfirmed")
-    north.make("lists/optouts", orchestrator=EXPORT_ORCHESTRATOR)
+    north.make("lists/optouts", orchestrator="comity-export-list")
     north.make("exports/pipeline")
     settle()
     return north, institute

@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 import time
 from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -19,6 +20,7 @@ from comity.node.offline_signing import prune_stopped_node
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import run_comity
+from export_shop import VENDOR, open_export_shop
 from node_barrier import settle
 from status_scenario import (
     DESTINATION,
@@ -97,6 +99,19 @@ def test_report_shows_destination_or_that_delivery_is_not_confirmed(exports):
     assert (upload["classes_left"], upload["status"], upload["recipient"]) == (["outgoing"], "", "")
     assert all(row["bundle"] for row in rows)
     run_comity("verify", exports.folder, "--require", "enforced,whole")
+
+
+def test_report_shows_the_file_that_the_command_sent():
+    with open_export_shop() as shop:
+        shop.start(vendor=f'{VENDOR}\nwithout_listed = {{ id = "lists/opt_outs" }}')
+        Path("opt_outs.csv").write_text("person\n8\n")
+        shop.export("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "person", to="vendor.csv.gz")
+        file = Path("vendor.csv.gz").resolve()
+        rows = write_report(shop.node, Path("report"))
+        assert [row["delivery"] for row in rows if row["delivery"]] == ["reported"]
+        upload = get_upload(rows)
+        assert upload["destination"] == str(file)
+        assert upload["uploaded_sha256"] == sha256(file.read_bytes()).hex()
 
 
 def test_destination_stays_text_in_the_page_and_the_csv_file(exports):
