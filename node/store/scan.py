@@ -24,7 +24,7 @@ CREATE TEMP TABLE places (place INTEGER PRIMARY KEY, position, id);
 CREATE TEMP TABLE filed (row INTEGER PRIMARY KEY, subjects);
 CREATE TEMP TABLE unfiled (subject, row, PRIMARY KEY (subject, row));
 CREATE TEMP TABLE matters (id PRIMARY KEY, at);
-CREATE INDEX matters_at ON matters (at, id);
+CREATE INDEX matters_at ON matters (at);
 BEGIN;
 """
 _COPY_SUBJECT_INDEX: Final = """
@@ -188,11 +188,11 @@ class StoreScan:
         self._execute("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 
     def iter_report_candidates(self) -> Iterator[StoredRecord]:
-        """Yield the records that were registered with `add_report_candidate`, oldest first."""
-        statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
-        page = [(-1, b"")]
-        while page := self._execute(statement, (*page[-1], _PAGE_SIZE)).fetchall():
-            yield from filter(None, (self._store.find(record) for _, record in page))
+        """Yield the records that were registered with `add_report_candidate`, by time and then in that order."""
+        statement = "SELECT at, rowid, id FROM matters WHERE (at, rowid) > (?, ?) ORDER BY at, rowid LIMIT ?"
+        page = [(-1, 0, b"")]
+        while page := self._execute(statement, (*page[-1][:2], _PAGE_SIZE)).fetchall():
+            yield from filter(None, (self._store.find(record) for _, _, record in page))
 
     def iter_leaves(
         self, first: int, end: int, header_range: range, progress: Callable[[str, int, int], object]

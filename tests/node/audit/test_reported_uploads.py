@@ -240,6 +240,16 @@ def test_restore_from_before_the_upload_leaves_it_unconfirmed_in_an_incomplete_r
     run_comity("verify", here.place / "report", "--require", "whole", status=1)
 
 
+def test_rows_of_the_same_second_are_in_the_order_of_their_records(here, north, monkeypatch):
+    monkeypatch.setattr("comity.node.store.scan._PAGE_SIZE", 3)
+    for number in range(8):
+        north.bridge.confirm_delivery(record_export(north, f"exports/{number}"))
+    rows = write_report(north, here.place / "report")
+    assert [(row["asset"][-1], row["outcome"]) for row in rows] == [
+        (str(number), outcome) for number in range(8) for outcome in ("execute", "delivery_reported")
+    ]
+
+
 def test_lost_details_leave_the_upload_without_a_destination(here, north):
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     north.stop()
