@@ -196,7 +196,7 @@ def test_unsuitable_local_path_is_refused(tmp_path, name):
 @pytest.mark.quick
 def test_store_without_an_atomic_upload_is_refused():
     with pytest.raises(ConfigError):
-        require_reachable(FileUrl("az", "outbound", "/a.csv"))
+        FileUrl.parse("ftp://vendor.example/a.csv")
 
 
 @pytest.mark.parametrize("kind", ["s3", "sftp"])
