@@ -50,7 +50,7 @@ from comity.steps.enforcement.obligations import (
     map_person_id_columns,
 )
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
-from comity.steps.tables.csv_cells import get_id_column
+from comity.steps.tables.csv_cells import get_id_column, with_empty_cells_as_null
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 from comity.steps.tables.infinite_dates import replace_infinite_dates
 from comity.steps.tables.pandas_types import decode_dictionary
@@ -118,6 +118,9 @@ class BatchMasker:
             rows_before = table.num_rows
             table = table.filter(_map_distinct_values(_get_column(table, obligation), obligation, row_filter))
             self._removed_row_counts[obligation.code, obligation.column] += rows_before - table.num_rows
+        for group in self._groups:
+            # A file that quotes every cell writes a missing value as `""`, which must not form a group.
+            table = with_empty_cells_as_null(table, group.group_columns)
         table = add_person_id_columns(table, self._groups)
         for obligation in self.changes:
             if obligation.code not in ROW_FILTERS and obligation.column in table.column_names:

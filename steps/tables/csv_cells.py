@@ -496,6 +496,17 @@ def get_id_column(table: Any, name: str) -> Any:
     return pc.if_else(pc.is_in(column, value_set=pa.array(markers)), None, column)
 
 
+def with_empty_cells_as_null(table: Any, names: Iterable[str]) -> Any:
+    """Replace `""` with null in the given columns of raw CSV cells. Any other table is returned unchanged."""
+    if _RAW_CELLS_KEY in (table.schema.metadata or {}):
+        for name in names:
+            column = table.column(name)
+            if column.type in STRING_TYPES:
+                column = pc.if_else(pc.equal(column, ""), None, column)
+                table = table.set_column(table.column_names.index(name), name, column)
+    return table
+
+
 def get_quoted_columns(table: Any) -> list[str]:
     """Return the columns that were quoted as text in the source file of a table from `read_raw_csv_cells`."""
     columns: list[str] = json.loads(table.schema.metadata[_RAW_CELLS_KEY])

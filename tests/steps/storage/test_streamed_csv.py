@@ -37,6 +37,8 @@ lines"
 8,west,1999-01-05,9,20095,5,no,"say ""hi"""
 "",,1999-01-06,10,20095,5,no,x
 9,,"","","",6,"",x
+10,"",1999-01-07,1,20095,"",no,x
+11,"",1999-01-08,1,20095,7,no,x
 '''
 _LISTED = b"".join(hash_subject(b"k", subject)[:LIST_HASH_BYTES] for subject in ("4711", "007"))
 VALUES = PermitValues({"own": b"o" * 32}, {"people": FilterListValues(b"k", _LISTED)})
