@@ -249,6 +249,8 @@ class Export:
                 self._show_progress(f"comparing the source with the record of {inputs[0].name}")
                 step.read(inputs[0].name, pa.Table)
             with _report_file_errors(f"Cannot read the source of {name}"):
+                if isinstance(output, ExportLocation) and source.may_have_merged_columns():
+                    output.unsplit_rows = source.peek_rows()
                 rows = read(source.get_reader())
             step.write(name, rows)
             self._show_progress(f"checking and recording {name}")

@@ -114,6 +114,10 @@ class FileSource(Source):
     def accept_version(self, version: StoredVersion[Any]) -> None:
         self._verified = cast("FormattedFile", version.content).plaintext
 
+    def may_have_merged_columns(self) -> bool:
+        is_detected = self._url.file_format == "csv" and not self._settings.separator
+        return is_detected and len(self.get_reader().schema) == 1
+
     def _open_reader(self) -> Any:
         file = self._open_file()
         if self._url.file_format == "parquet":

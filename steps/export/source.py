@@ -78,6 +78,10 @@ class Source(ABC):
             self._reader = self._open_reader()
         return self._reader
 
+    def may_have_merged_columns(self) -> bool:
+        """Check whether the source has a single column only because no separator was detected."""
+        return False
+
     def peek_rows(self) -> Table:
         """Return the first rows, which the reader will still yield."""
         reader = self.get_reader()

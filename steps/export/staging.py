@@ -10,6 +10,7 @@ from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms
 from comity.node.client.step_schemas import PermittedOutput
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
 from comity.steps.enforcement.export_checks import format_column_names
+from comity.steps.enforcement.written_csv import require_no_merged_columns
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.lifecycle.exports import report_table_columns
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -20,7 +21,8 @@ from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStorage
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.interfaces import AssetPartition
-from comity.steps.tables.formats import FileFormat
+from comity.steps.tables.arrow import Table
+from comity.steps.tables.formats import FileFormat, UnwritableError
 from comity.steps.tables.table_inspection import find_column_names
 
 
@@ -79,6 +81,9 @@ class StagedLocation(StoreLocation):
 class ExportLocation(StagedLocation):
     """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result."""
 
+    unsplit_rows: Table | None = None
+    """The first rows of a CSV source in which no separator was detected."""
+
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
         if lifecycle.should_seal(self.name):
@@ -95,6 +100,11 @@ class ExportLocation(StagedLocation):
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         permitted = lifecycle.require_permitted_output(self.name, "")
         if permitted.export is not None and permitted.export.kind == "listed":
+            if self.unsplit_rows is not None:
+                try:
+                    require_no_merged_columns(self.unsplit_rows, permitted)
+                except UnwritableError as exc:
+                    raise WriteRefused(str(exc), [exc.cause], lifecycle.response) from None
             super().write(lifecycle, table)
             return
         terms = permitted.export or ExportTerms("open")
