@@ -588,6 +588,9 @@ def _format_cells(column: Any, texts: Any) -> Any:
     kind = column.type
     if kind in STRING_TYPES:
         return _quote_all_cells(column)
+    if kind == pa.time64("ns"):
+        # Python's times, which pandas formats, have only microseconds.
+        return column.cast(pa.string())
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
         return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
     if pa.types.is_interval(kind) and column.null_count < len(column):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -52,6 +53,8 @@ _LIST_HELP: Final = (
     " Can be repeated."
 )
 _ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, or once for each --list."
+_CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)\b")
+"""Matches the advice in a CSV error, which names the settings as an intent file does."""
 
 
 @register_command(
@@ -202,6 +205,10 @@ def _report_failure(report: ExportReport, error: StepError, *, as_json: bool) ->
         needs = [asdict(need) for need in error.needs]
         print_json({**asdict(report), "causes": causes, "needs": needs, "error": problem})
     print_to_stderr(str(error))
+    if _CSV_SETTING.search(str(error)):
+        print_to_stderr(
+            "Pass a CSV setting for the --from file as an option, as in `--separator ';'` or `--no-units`."
+        )
     if report.version is None:
         print_to_stderr(f"Nothing was sent to {report.destination}.")
     if error.outcome in ("defer", "held"):

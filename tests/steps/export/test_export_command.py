@@ -9,6 +9,8 @@ import tempfile
 from pathlib import Path
 
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from agents import CredentialHolder
@@ -111,6 +113,14 @@ def test_refused_export_leaves_the_previous_file(shop, settings, code):
     Path("vendor.csv").write_text("previous")
 
     assert code in shop.list_refusal_codes()
+
+
+def test_csv_destination_keeps_the_nanoseconds_of_a_time(shop):
+    shop.start()
+    pq.write_table(pa.table({"id": pa.array([123_456_789], pa.time64("ns"))}), "times.parquet")
+    shop.export(source="times.parquet")
+
+    assert read_sent_rows() == {"id": ["00:00:00.123456789"]}
 
 
 def test_asset_without_a_policy_is_refused(shop):
