@@ -51,7 +51,14 @@ _STREAM_PART_ROWS_MIN: Final = 10_000
 
 
 class ColumnCopyDetector:
-    """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs."""
+    """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs.
+
+    Attributes:
+        ignores_unclassified: Whether to track only classified and masked input columns. Normally, values aren't a copy
+            if an unclassified input column has them too, so nothing is found in an output that equals its input.
+    """
+
+    ignores_unclassified = False
 
     def __init__(self, client: RetryingClient, response: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
@@ -99,6 +106,8 @@ class ColumnCopyDetector:
             compared for output_classes in self._compared.classes.values() for compared in output_classes
         ]
         columns = redact_errors(lambda: list(iter_in_memory_columns(value, snapshot=True)))()
+        if self.ignores_unclassified:
+            columns = [column for column in columns if _get_input_column_classes(asset, column.name, classes)]
         if columns:
             self._tracked_parts.add((asset, part))
             self._loaded_rows[asset] += sum(

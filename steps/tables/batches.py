@@ -163,9 +163,8 @@ def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[T
 
 def resume_batches(first: list[Table], rest: Iterable[Table]) -> Iterator[Table]:
     """Yield the batches in `first` and then those in `rest`. `first` is emptied, so that its memory is released."""
-    first.reverse()
     while first:
-        yield first.pop()
+        yield first.pop(0)
     yield from rest
 
 
@@ -236,10 +235,10 @@ def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> I
         rows += batch.num_rows
         size += measure_table_bytes(batch)
         if rows >= rows_max or size >= bytes_max:
-            yield pa.concat_tables(group)
-            group, rows, size = [], 0, 0
+            yield pa.concat_tables(resume_batches(group, ()))
+            rows = size = 0
     if group:
-        yield pa.concat_tables(group)
+        yield pa.concat_tables(resume_batches(group, ()))
 
 
 def iter_even_batches(tables: Iterable[Table], size: int = 0) -> Iterator[Table]:

@@ -56,7 +56,6 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO, group_rows: int = 0
         `UnwritableError`: if Parquet cannot represent a column.
         OSError: if writing to the file fails.
     """
-    cast_group = redact_errors(cast_to_schema)
     try:
         row_groups = iter_row_groups(table.tables, group_rows or ROW_GROUP_ROWS, ROW_GROUP_BYTES)
         # A table without rows still gets one row group.
@@ -64,11 +63,22 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO, group_rows: int = 0
         schema = build_file_schema(table.schema, first[0])
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
             for group in resume_batches(first, row_groups):
-                writer.write_table(cast_group(group, schema), row_group_size=ROW_GROUP_ROWS)
-                # Release this group's memory before the next one is collected.
+                columns = group.columns
                 del group
+                writer.write_table(_cast_and_release(columns, schema), row_group_size=ROW_GROUP_ROWS)
+                pa.default_memory_pool().release_unused()
     except pa.ArrowException:
         raise build_write_error(pa.Table.from_batches([], table.schema), "parquet") from None
+
+
+@redact_errors
+def _cast_and_release(columns: list[Any], schema: Any) -> Table:
+    """Apply `cast_to_schema` to one column at a time, and empty `columns`, so that no rows are in memory twice."""
+    combined: list[Any] = []
+    for column_field in schema:
+        combined += cast_to_schema(pa.table([columns.pop(0)], names=[""]), pa.schema([column_field])).columns
+        pa.default_memory_pool().release_unused()
+    return pa.Table.from_arrays(combined, schema=schema)
 
 
 def write_parquet_table(table: Table | BatchedTable, file: BinaryIO) -> None:

@@ -74,13 +74,14 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(column_copies, "_STREAM_PART_ROWS_MIN", 100)
 
 
-def write(node, name: str, file: Path, table: object, source: str = "", columns=None) -> comity.Version:
+def write(node, name: str, file: Path, table: object, source: str = "") -> comity.Version:
     outputs = [comity.Asset(name, file=file)]
     with open_step(
         node, inputs=[source] if source else [], outputs=outputs, store=node.home / "data"
     ) as step:
         if source:
-            step.read(source, columns=columns)
+            step._lifecycle.get_copy_detector().ignores_unclassified = True
+            step.read(source)
         step.write(name, table)
     return step.versions[0]
 
@@ -142,7 +143,7 @@ def test_rows_with_contact_data_never_reach_the_disk(node, tmp_path):
 def test_copies_are_detected_in_every_part_of_a_stream(node, tmp_path, first_copy):
     ids = make_people(0, 1_000)["id"].to_pylist()
     with open_step(node, outputs=["sample"], store=node.home / "data") as step:
-        step.write("sample", pa.table({"id": ids}))
+        step.write("sample", pa.table({"id": ids, "reference": ids}))
     ids = [*ids, *make_people(1_000, 1_000)["id"].to_pylist(), *ids]
     references = [f"order {row}" if row < first_copy else ids[row] for row in range(3_000)]
     stream, file = to_stream(pa.table({"id": ids, "reference": references})), tmp_path / "a.csv"
