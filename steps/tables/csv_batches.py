@@ -16,13 +16,16 @@ import numpy as np
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, serialize_table, summarize_csv
 from comity.steps.tables.batches import EVEN_BATCH_ROWS, BatchedTable, iter_even_batches
+from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
-from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
+from comity.steps.tables.pandas_types import ARROW_ERRORS, STRING_TYPES, decode_dictionary
 
 _PANDAS_CHUNK_CELLS: Final = 100_000
 """The number of cells that pandas formats together. It omits the time from durations if all of them are whole days."""
 _POSITIONAL_FLOATS: Final = (1e-4, 1e10)
 """The range in which neither Arrow nor Python writes a float with an exponent."""
+_TIMESTAMP_SECONDS_MAX: Final = 971_000_000_000
+"""The distance from 1970 up to which Arrow formats a timestamp correctly, which is until about the year 32767."""
 
 
 def write_large_csv(table: BatchedTable, file: BinaryIO) -> None:
@@ -37,6 +40,7 @@ def write_large_csv(table: BatchedTable, file: BinaryIO) -> None:
     has_durations = any(pa.types.is_duration(getattr(kind, "value_type", kind)) for kind in schema.types)
     rows = max(1, _PANDAS_CHUNK_CELLS // len(schema)) if has_durations else EVEN_BATCH_ROWS
     batches = iter_even_batches(table.tables, rows)
+    parts: Iterator[bytes]
     if _has_raw_cells(table):
         parts = (serialize_table(batch.replace_schema_metadata(schema.metadata), "csv") for batch in batches)
     else:
@@ -103,11 +107,17 @@ def _format_column(batch: Table, name: str) -> Any:
     if kind in STRING_TYPES:
         texts = decode_dictionary(column).combine_chunks().cast(pa.large_string())
         return _quote_texts(texts)
-    if pa.types.is_timestamp(kind) and kind.tz:
-        texts = decode_dictionary(column).cast(pa.string())
-        return pc.replace_substring_regex(texts, r"([+-]\d\d)(\d\d)$", r"\1:\2")
-    if pa.types.is_timestamp(kind) or pa.types.is_date(kind) or pa.types.is_decimal(kind):
+    if pa.types.is_decimal(kind):
         return decode_dictionary(column)
+    if (pa.types.is_timestamp(kind) or pa.types.is_date(kind)) and _has_valid_years(column):
+        texts = decode_dictionary(column).cast(pa.string())
+        has_zone = getattr(kind, "tz", None)
+        return pc.replace_substring_regex(texts, r"([+-]\d\d)(\d\d)$", r"\1:\2") if has_zone else texts
+    if pa.types.is_timestamp(kind):
+        seconds = decode_dictionary(column).cast(pa.timestamp("s", kind.tz), safe=False).cast(pa.int64())
+        if pc.max(pc.abs(seconds)).as_py() > _TIMESTAMP_SECONDS_MAX:
+            message = f"Cannot write column {name!r} to a csv file, because a timestamp is infinite or out of range."
+            raise build_unwritable_error("column_not_writable", message, column=name)
     if pa.types.is_integer(column.type) or pa.types.is_null(column.type):
         return column
     if pa.types.is_boolean(column.type):
@@ -117,6 +127,15 @@ def _format_column(batch: Table, name: str) -> Any:
     # The second column prevents the special formatting of tables with only one column.
     pair = pa.table([column, pa.nulls(len(column))], names=[name, f"{name}_"])
     return csv_cells.read_verbatim_cells(serialize_table(pair, "csv"), 2, [0])[0]
+
+
+def _has_valid_years(column: Any) -> bool:
+    """Check whether all dates or timestamps are in the years 1 to 9999. Arrow may format others incorrectly."""
+    try:
+        pc.min_max(decode_dictionary(column)).as_py()
+    except ARROW_ERRORS:
+        return False
+    return True
 
 
 def _quote_texts(texts: Any) -> Any:
