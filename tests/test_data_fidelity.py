@@ -225,7 +225,9 @@ def test_export_command_delivers_the_index_of_a_file_that_pandas_wrote(exporter,
     frame.to_parquet(tmp_path / "given.parquet")
     levels = [name for name in index.names if name]
     wanted = convert_to_arrow(frame.reset_index()[["words", *levels]])
-    require_no_problems(exporter.compare_export(["--from", tmp_path / "given.parquet"], wanted))
+    # pandas stores a range only in the file's metadata, so the command may refuse it instead.
+    refusable = levels if isinstance(index, pd.RangeIndex) else []
+    require_no_problems(exporter.compare_export(["--from", tmp_path / "given.parquet"], wanted, refusable))
 
 
 @pytest.mark.slow

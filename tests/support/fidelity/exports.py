@@ -181,10 +181,14 @@ class Exporter:
             wanted = wanted.cast(pa.schema(dict.fromkeys(wanted.column_names, pa.string())))
         yield from self._compare_file(destination, wanted, rule.replaced)
 
-    def compare_export(self, options: list[object], wanted: pa.Table) -> Iterator[str]:
+    def compare_export(
+        self, options: list[object], wanted: pa.Table, refusable: Collection[str] = ()
+    ) -> Iterator[str]:
         """Export a source without restrictions in each format, and compare each file with `wanted`."""
         for file_format in FORMATS:
             result, destination = self.send(options, file_format, "none")
+            if result.status and any(repr(name) in result.errors for name in refusable):
+                continue
             problems = [result.errors] if result.status else self._compare_file(destination, wanted)
             yield from (f"{file_format}: {problem}" for problem in problems)
 
