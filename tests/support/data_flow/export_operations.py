@@ -117,7 +117,8 @@ class ExportOperations(ListOperations):
         before = {path: path.read_bytes() for path in self.outbox.iterdir()}
         result, staged = self._run_export(arguments, run.kill_after)
         report = json.loads(result.output) if result.output.endswith("}\n") else {}
-        if report.get("lists"):
+        # The report omits a list that hasn't changed.
+        if report.get("lists") or (run.listed is not None and not result.status):
             self._use_list(run.listed, 0)
             self.done["export with a list"] += 1
         self.oracle.check_no_leaks(result, ALL_MARKERS, "the output of an export")
