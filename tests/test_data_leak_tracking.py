@@ -391,8 +391,7 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
-def test_export_command_sends_only_permitted_data(coalitions, monkeypatch):
-    use_forked_dbt(monkeypatch)
+def test_export_command_sends_only_permitted_data(coalitions):
     findings, done = {}, Counter()
     with create_short_temp_dir() as place:
         operations = AllOperations(place, coalitions, findings, done)

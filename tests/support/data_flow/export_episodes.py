@@ -11,6 +11,8 @@ from data_flow.list_operations import LIST
 from data_flow.oracle import PEOPLE, Rules
 
 STRICT = Rules(email="rule", pseudonym="name", listed=True, lines=True, closed="careful")
+_SLOW_SOURCE = "dbt_union"
+"""Only random episodes export this source, because starting dbt takes several seconds."""
 
 
 def _export_each(sources, *, has_lists=False):
@@ -34,7 +36,7 @@ _ALONE = [
     ("change_rules", Rules(closed="hasty")),
     *_export_each(["people", "unrecorded csv"]),
     ("change_rules", Rules(closed="careful")),
-    *_export_each(FROM_OTHER_RUNNERS),
+    *_export_each(name for name in FROM_OTHER_RUNNERS if name != _SLOW_SOURCE),
     ("check_export_locations",),
     ("report",),
     ("change_rules", replace(STRICT, lines=False)),
@@ -58,7 +60,7 @@ EXPORT_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
 """The operations for a deployment with each number of coalitions."""
 EXPORT_EXERCISES = {
     1: [
-        *(f"export {name}" for name in SOURCES),
+        *(f"export {name}" for name in SOURCES if name != _SLOW_SOURCE),
         *(f"export to {suffix}" for suffix in SUFFIXES),
         *(
             f"export refused for {why}"
