@@ -78,12 +78,17 @@ class ExportOperations(ListOperations):
             self._export(f"edited {kind}", source, ExportRun(refusal="an edited source"))
 
     def export_in_audit_mode(self, asset):
-        """Export while the export or its imported list is in audit mode."""
+        """Export while the export or its list is in audit mode. Afterward, the earlier command must work again."""
+        usual = ExportRun(listed=self.oracle.withdrawn if asset == LIST else None)
+        self.export("unrecorded csv", usual)
         if self.at.comity("audit-mode", "start", asset, status=None).status:
             return
         listed = frozenset(PEOPLE) - self.oracle.withdrawn if asset == LIST else None
         self.export("unrecorded csv", ExportRun(listed=listed, refusal="audit mode"))
         self.at.comity("audit-mode", "end", asset)
+        self.export("unrecorded csv", usual)
+        if asset == LIST:
+            self.replace_list(self.oracle.withdrawn, 0)
 
     def _prepare_source(self, name):
         self.given["batch"] += 1
@@ -195,8 +200,9 @@ class ExportOperations(ListOperations):
     def _check_failure(self, name, result, run, *, is_sent):
         refusal = self._find_refusal(run)
         is_hasty = self.oracle.outgoing.closed == "hasty"
-        is_sealed = name == "people" and self.oracle.own.seals_sources
-        may_fail = refusal or is_hasty or is_sealed or run.kill_after or not self.is_calm
+        # A new list can't be applied to IDs that are already pseudonyms.
+        is_too_late = name in FROM_OTHER_RUNNERS and run.listed is not None and self.oracle.outgoing.pseudonym
+        may_fail = refusal or is_hasty or is_too_late or run.kill_after or not self.is_calm
         self.oracle.expect(may_fail, "plain work fails", f"an export of {name}", result.errors)
         self.oracle.expect(run.kill_after or not is_sent, "a failed export sends a file", name, result)
         self.done[f"export refused for {refusal or 'another reason'}"] += 1
@@ -274,5 +280,7 @@ class ExportOperations(ListOperations):
             self.back_up()
             run = self.at.materialize("people", given=self.given)
             self.oracle.expect(run.success, "plain work fails", "sealing people", run.said)
+            is_readable = "zq@" in extract_file_text(self.place / "own/people.parquet")
+            self.oracle.expect(not is_readable, "a sealed value is on a disk", "people")
             self.export("people", ExportRun("parquet"))
             self.export("unrecorded parquet", ExportRun("parquet"))
