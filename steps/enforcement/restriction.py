@@ -80,7 +80,7 @@ own store.
 
 
 def restrict_table(
-    value: object, permitted: PermittedOutput, *, preserve_type: bool = False
+    value: object, permitted: PermittedOutput, *, preserve_type: bool = False, preserve_order: bool = True
 ) -> RestrictedTable:
     """Apply a permit to a pandas, polars, Arrow, or DuckDB table, a stream of batches, or a Parquet file.
 
@@ -93,6 +93,8 @@ def restrict_table(
     Args:
         preserve_type: whether the result's `value` must have the same Python type as the input. If true, plain Python
             rows are also accepted as a table.
+        preserve_order: whether the order of categories matters. If it does, a table with ordered categories is
+            processed whole.
 
     Raises:
         `UnwritableError`: if the value is not a table, an obligation is unknown or can't be met, no permitted column
@@ -119,7 +121,7 @@ def restrict_table(
     needs_group_sizes = any(obligation.code == MIN_GROUP_ROWS for obligation in obligations)
     layout = read_layout(first[0].schema)
     has_new_layout = layout is not None and not layout.is_stored
-    has_fragile_order = _may_lose_category_order(first[0].schema, permitted)
+    has_fragile_order = preserve_order and _may_lose_category_order(first[0].schema, permitted)
     if has_fragile_order or has_new_layout or (needs_group_sizes and not source.is_rereadable):
         # Ordered categories and index labels depend on all rows, and a reader can be consumed only once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)

@@ -101,7 +101,7 @@ class StagedOutput(OutputWriter):
         is_pandas_frame = get_default_table_kind(table) == PANDAS and not is_written
         if is_sample:
             table = sample_rows(self._store.read_written_table(table) if is_written else table)
-        version.restricted = restrict_table(table, permitted)
+        version.restricted = restrict_table(table, permitted, preserve_order=self._storage.stores_categories)
         permitted_table = version.restricted.table
         if is_pandas_frame and getattr(permitted_table, "num_rows", None) == 0:
             permitted_table = cast_null_columns_to_string(permitted_table, version.declared.types)

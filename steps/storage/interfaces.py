@@ -279,6 +279,11 @@ class Storage(ABC, Generic[P, S]):
 
     __slots__ = ()
 
+    @property
+    def stores_categories(self) -> bool:
+        """Whether the format stores a categorical column's categories and their order, instead of only its values."""
+        return True
+
     @abstractmethod
     def with_isolated_storage(self, folder: str) -> Self:
         """Return separate storage for the results of a preview or a non-default execution mode.

@@ -116,6 +116,25 @@ def test_stream_is_not_held_in_memory(node, tmp_path, monkeypatch, file_format):
     assert max(allocated) - allocated[0] < 5_000_000
 
 
+def test_ordered_categories_are_streamed_to_a_csv_file(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1_000)
+    table = make_people(0, 3_000)
+    notes = table["note"].combine_chunks().dictionary_encode()
+    ordered = pa.DictionaryArray.from_arrays(notes.indices, notes.dictionary, ordered=True)
+    sizes = []
+
+    def iter_batches() -> Iterator[pa.RecordBatch]:
+        yield from categorical.to_batches(BATCH_ROWS)
+        sizes.extend(file.stat().st_size for file in tmp_path.rglob("*") if file.is_file())
+
+    categorical = table.set_column(2, "note", ordered)
+    stream = pa.RecordBatchReader.from_batches(categorical.schema, iter_batches())
+    write(node, "vendor/ordered", tmp_path / "a.csv", stream)
+    assert sum(sizes) > 0
+    write(node, "vendor/ordered", tmp_path / "b.csv", table)
+    assert (tmp_path / "a.csv").read_bytes() == (tmp_path / "b.csv").read_bytes()
+
+
 def test_rows_with_contact_data_never_reach_the_disk(node, tmp_path):
     table = make_people(0, 3_000)
     notes = table["note"].to_pylist()

@@ -253,6 +253,10 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     streams_large_files: ClassVar[bool] = True
     """Whether large files are streamed when they are written and verified."""
 
+    @property
+    def stores_categories(self) -> bool:
+        return self.file_format != "csv"
+
     def with_isolated_storage(self, folder: str) -> Self:
         return replace(self, asset_folder=self.asset_folder.get_isolated_folder(folder))
 
