@@ -171,7 +171,7 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         is_audit_mode = is_step_in_audit_mode(at.core, body)
         is_strict = config.require_published_rules and not is_audit_mode
         warnings, causes = at.project_rules.check_step(at.core, body, is_strict=is_strict)
-        stops_on_loss = config.stop_on_opt_out_loss and not is_audit_mode
+        stops_on_loss = (config.stop_on_opt_out_loss or body.route is not None) and not is_audit_mode
         list_warnings, list_causes = check_suspect_inputs(
             at.core, at.dependencies.home, body, stops_on_loss=stops_on_loss
         )

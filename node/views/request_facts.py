@@ -20,6 +20,7 @@ from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.unblocking_needs import assume_needs_met, merge_assumed
 from comity.attestation.policy.releases import get_release_terms
 from comity.attestation.state_machines.supporting_records import get_credential_chain
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.responses import RequestFact
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
@@ -321,6 +322,9 @@ def _describe_recipients(
     On the writer's node, the rules of all of that node's coalitions are considered.
     """
     writer = intent.member
+    if intent.body.run.orchestrator == EXPORT_ORCHESTRATOR:
+        yield f"{writer} sends the output as a file to the export's destination, which cannot be undone."
+        return
     if group.external_effect:
         yield (
             "The step has an external effect that cannot be undone, such as sending a message. Its"

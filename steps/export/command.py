@@ -38,7 +38,7 @@ from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.step import Version, build_step_request, log, run_governed_block
 from comity.steps.storage.interfaces import FileError
-from comity.steps.tables.arrow import pa
+from comity.steps.tables.arrow import Table, pa
 from comity.steps.tables.formats import CsvSettings, UnwritableError, as_sentence
 
 _FOLDER_PREFIX: Final = "comity-export-"
@@ -113,6 +113,7 @@ class Export:
         self._source = self._create_source(options.source, options.table)
         self._lists = [(entry, self._create_list_source(entry)) for entry in options.lists]
         self._list_states: dict[str, ListState] = {}
+        self._list_ids: dict[str, Table] = {}
         self._node = find_configured_node(options.home)
         outage_wait_s = resolve_outage_wait(max(options.wait_s, DEFAULT_OUTAGE_WAIT_S))
         self.client = RetryingClient(create_node_client(self._node), outage_wait_s, notify=log.warning)
@@ -156,7 +157,7 @@ class Export:
         for entry, source in self._lists:
             self._import_list(entry, source)
         with _open_staging_folder() as folder:
-            output = ExportLocation(self._asset, folder, self._destination.file_format)
+            output = ExportLocation(self._asset, folder, self._destination.file_format, self._list_ids)
             version = self._run_step(self._source, inputs, output, route, self._read_rows)
             self.report.version = version
             # Open the file and delete it, so that nothing remains even if the upload is killed.
@@ -193,12 +194,14 @@ class Export:
             raise ConfigError(
                 f"A governed step already writes {entry.asset} to this location. Remove its --list."
             )
-        if entry.is_recorded(self.client, self._create_list_source(entry)):
+        if (unchanged := entry.read_if_recorded(self.client, self._create_list_source(entry))) is not None:
+            self._list_ids[entry.asset] = unchanged
             self._list_states[escape_asset_name(entry.asset)] = "matches"
             return
 
         def read_ids(reader: Any) -> Any:
             ids = entry.read_ids(reader)
+            self._list_ids[entry.asset] = ids
             output.asset = replace(output.asset, subject=ids.column_names[0])
             return ids
 

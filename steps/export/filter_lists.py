@@ -37,13 +37,14 @@ class ListImport:
         batches = (batch.select(matches) for batch in reader)
         return collect_table(convert_step_output(pa.RecordBatchReader.from_batches(schema, batches)))
 
-    def is_recorded(self, client: NodeClient, source: Source) -> bool:
-        """Check whether importing the list would repeat its latest version, and so needlessly void an approval."""
+    def read_if_recorded(self, client: NodeClient, source: Source) -> Table | None:
+        """Return the IDs if importing them would repeat the latest version, and so needlessly void an approval."""
         # The import itself reports any problem.
         with suppress(ComityError), source.open_snapshot():
             ids = self.read_ids(source.get_reader())
             data = serialize_table(with_table_kind(ids, get_default_table_kind(ids)), "parquet")
             request = ReadRequest("", self.asset, hashlib.sha256(data).hexdigest(), len(data))
             response = client.verify_input(request)
-            return response.admitted and response.bound and not response.unrecorded_in
-        return False
+            if response.admitted and response.bound and not response.unrecorded_in:
+                return ids
+        return None

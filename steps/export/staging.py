@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from comity.node.client import CodedReason
 from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms
@@ -11,6 +13,7 @@ from comity.node.client.step_schemas import PermittedOutput
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.written_csv import require_no_merged_columns
+from comity.steps.export import mistakes
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.lifecycle.exports import report_table_columns
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -22,7 +25,7 @@ from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStor
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import Table
-from comity.steps.tables.formats import FileFormat, UnwritableError
+from comity.steps.tables.formats import FileFormat
 from comity.steps.tables.table_inspection import find_column_names
 
 
@@ -79,10 +82,19 @@ class StagedLocation(StoreLocation):
 
 
 class ExportLocation(StagedLocation):
-    """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result."""
+    """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result.
 
-    unsplit_rows: Table | None = None
-    """The first rows of a CSV source in which no separator was detected."""
+    `lists` has the IDs of each imported list. `unsplit_rows` is set to the first rows of a CSV source in which no
+    separator was detected.
+    """
+
+    def __init__(
+        self, asset: Asset, folder: Path, file_format: FileFormat, lists: Mapping[str, Table]
+    ) -> None:
+        super().__init__(asset, folder, file_format)
+        self._file_format = file_format
+        self._lists = lists
+        self.unsplit_rows: Table | None = None
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
@@ -100,12 +112,7 @@ class ExportLocation(StagedLocation):
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         permitted = lifecycle.require_permitted_output(self.name, "")
         if permitted.export is not None and permitted.export.kind == "listed":
-            if self.unsplit_rows is not None:
-                try:
-                    require_no_merged_columns(self.unsplit_rows, permitted)
-                except UnwritableError as exc:
-                    raise WriteRefused(str(exc), [exc.cause], lifecycle.response) from None
-            super().write(lifecycle, table)
+            super().write(lifecycle, self._check_for_mistakes(lifecycle, permitted, table))
             return
         terms = permitted.export or ExportTerms("open")
         if terms.kind == "any":
@@ -116,6 +123,17 @@ class ExportLocation(StagedLocation):
         unlisted = replace(permitted, columns=[], export=replace(terms, kind="unlisted"))
         report_table_columns(unlisted, table, lambda value: value, lifecycle.exports.report_columns)
         raise _build_first_run_error(lifecycle, self.asset.name, permitted, names)
+
+    def _check_for_mistakes(
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput, reader: Any
+    ) -> object:
+        if self.unsplit_rows is not None:
+            require_no_merged_columns(self.unsplit_rows, permitted)
+        mistakes.require_lists_used(permitted, self._lists)
+        if self._file_format == "csv":
+            mistakes.require_csv_types(reader.schema, permitted)
+        mistakes.warn_about_missing_columns(reader.schema.names, permitted, lifecycle.client.warn)
+        return mistakes.check_leading_zeros(reader, permitted, self._lists)
 
 
 def _build_first_run_error(

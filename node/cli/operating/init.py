@@ -251,6 +251,7 @@ def _print_setup_summary(
         out.print(f"  sudo install -m 0644 {quote_for_shell(value['service'])} {SYSTEM_UNITS}/")
         out.print("  sudo systemctl enable --now comity-node")
     out.print(
+        "To send an existing table to a vendor as a file, continue with `comity export` (see docs/exporter.md).",
         "For pooled queries, continue with docs/offer.md or docs/pool.md. The remaining steps apply to"
         " pipelines.",
         "The policy is enforced from the first run, so dropped columns will be missing from your tables or"

@@ -446,3 +446,4 @@ def _print_verification_report(
     if checks is not None:
         out.print(f"Checked in {checks.file}:", *(f"  {line}" for line in checks.checked.values()))
         out.print("Not checked:", *(f"  {line}" for line in checks.not_checked.values()))
+        out.print(f"Result: {checks.file} is the file that was recorded.")

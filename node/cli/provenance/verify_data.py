@@ -74,7 +74,10 @@ def verify_data_file(path: Path, version: tuple[Content, PermittedPartition] | N
             f"The file has the recorded size and SHA-256 digest, {content.digest.hex()}."
         )
         if skip_reason:
-            report.not_checked["table"] = f"The file's columns, rows, and masks, because {skip_reason}."
+            report.not_checked["table"] = (
+                f"The file's columns, rows, masks, and filters, because {skip_reason}. No check covers opt-outs,"
+                " the key of pseudonyms, or whether the values are true to the source."
+            )
         else:
             check_table(table, content, permitted, report)
     report.not_checked["current"] = _UNCHECKED["current"]

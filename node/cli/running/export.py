@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import signal
 from collections.abc import Generator
@@ -27,7 +28,7 @@ from comity.node.cli.terminal.options import (
     find_step_node_directory,
 )
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
-from comity.node.cli.terminal.progress import show_progress
+from comity.node.cli.terminal.progress import ProgressLine, show_progress
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
@@ -53,7 +54,7 @@ _LIST_HELP: Final = (
     " Can be repeated."
 )
 _ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, or once for each --list."
-_CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)\b")
+_CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)(?: = ([^`]+))?`")
 """Matches the advice in a CSV error, which names the settings as an intent file does."""
 
 
@@ -133,7 +134,13 @@ def export(
         lists=_parse_lists(lists or [], id_column or []),
         source_asset=source_asset,
         is_unrecorded=unrecorded,
-        csv=CsvSettings(separator=separator, encoding=encoding, decimal=decimal, header=header, units=units),
+        csv=CsvSettings(
+            separator=separator.replace("\\t", "\t"),
+            encoding=encoding,
+            decimal=decimal,
+            header=header,
+            units=units,
+        ),
         purpose=purpose,
         wait_s=float(wait),
         home=home,
@@ -153,12 +160,36 @@ def _run_export(options: ExportOptions, bundle: Path | None, *, as_json: bool) -
     with _interrupt_on_termination(), show_progress("starting", as_json=as_json) as progress:
         job = Export(options, progress.update)
         try:
-            job.run()
+            with _print_warnings_above(progress):
+                job.run()
         except StepError as exc:
             error = exc
+        except KeyboardInterrupt:
+            result = "Nothing was sent." if job.report.version is None else "Delivery not confirmed."
+            progress.print_above(f"comity: Interrupted. {result}")
+            raise
     if error is not None:
         raise _report_failure(job.report, error, as_json=as_json)
     _report_delivery(job, bundle, as_json=as_json)
+
+
+@contextmanager
+def _print_warnings_above(progress: ProgressLine) -> Generator[None]:
+    """Print each of the steps' warnings once, without disturbing the progress line."""
+    printed: set[str] = set()
+
+    def print_instead(record: logging.LogRecord) -> bool:
+        if (text := record.getMessage()) not in printed:
+            printed.add(text)
+            progress.print_above(text)
+        return False
+
+    logger = logging.getLogger("comity")
+    logger.addFilter(print_instead)
+    try:
+        yield
+    finally:
+        logger.removeFilter(print_instead)
 
 
 @contextmanager
@@ -199,21 +230,27 @@ def _require_bundle_path(bundle: Path) -> None:
 def _report_failure(report: ExportReport, error: StepError, *, as_json: bool) -> typer.Exit:
     report.outcome = error.outcome
     report.intent = report.intent or error.intent
+    message = _CSV_SETTING.sub(_format_csv_option, str(error))
     if as_json:
-        problem = {"code": next(iter(error.codes), error.outcome), "message": str(error), "hint": ""}
+        problem = {"code": next(iter(error.codes), error.outcome), "message": message, "hint": ""}
         causes = [asdict(cause) for cause in error.causes]
         needs = [asdict(need) for need in error.needs]
         print_json({**asdict(report), "causes": causes, "needs": needs, "error": problem})
-    print_to_stderr(str(error))
-    if _CSV_SETTING.search(str(error)):
-        print_to_stderr(
-            "Pass a CSV setting for the --from file as an option, as in `--separator ';'` or `--no-units`."
-        )
+    print_to_stderr(message)
+    if "input_without_lineage" in error.codes:
+        print_to_stderr("To import a filter list, add `--list ASSET=FILE --id-column NAME`.")
     if report.version is None:
         print_to_stderr(f"Nothing was sent to {report.destination}.")
     if error.outcome in ("defer", "held"):
         return typer.Exit(DEFERRED)
     return typer.Exit(NEGATIVE if error.node_error is None else get_exit_status(error.node_error))
+
+
+def _format_csv_option(setting: re.Match[str]) -> str:
+    name, value = setting.groups()
+    if value == "false":
+        return f"`--no-{name}`"
+    return f"`--{name}`" if value in (None, "true") else f"`--{name} {value}`"
 
 
 def _report_delivery(job: Export, bundle: Path | None, *, as_json: bool) -> None:

@@ -47,6 +47,14 @@ class ProgressLine:
             if self._progress is not None:
                 self._progress.update(self._progress.task_ids[0], description=self._format_description())
 
+    def print_above(self, text: str) -> None:
+        """Print a line to stderr without overwriting the progress line."""
+        with self._lock:
+            if self._progress is not None and not self._is_finished:
+                self._progress.console.print(escape_invisible(text), markup=False, soft_wrap=True)
+            else:
+                sys.stderr.write(f"{escape_invisible(text)}\n")
+
     def start(self) -> None:
         """Start displaying the progress line, unless the work has already finished."""
         with self._lock:

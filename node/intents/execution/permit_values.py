@@ -11,6 +11,7 @@ from typing import Final, Literal
 
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
 from comity.node.access_checks.request import AccessRequest, list_step_permits
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.permit_values import FilterListValues, PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
@@ -117,9 +118,9 @@ def build_permit_values(
         )
         if exports and (version := find_filter_list_version(core, intent, name)):
             extracts = _select_production_extracts(intent_record, exports)
-            values.warnings.extend(
-                check_opt_out_list(core, home, version[1], extracts, stops_on_loss=stops_on_list_loss)
-            )
+            # A file that `comity export` has sent can't be recalled.
+            stops = stops_on_list_loss or intent_record.body.run.orchestrator == EXPORT_ORCHESTRATOR
+            values.warnings.extend(check_opt_out_list(core, home, version[1], extracts, stops_on_loss=stops))
     return values
 
 

@@ -205,6 +205,60 @@ def test_unusable_list_stops_the_export(shop, content, status):
     assert not Path("vendor.csv").exists()
 
 
+def test_list_that_the_policy_does_not_use_stops_the_export(shop):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person\n9\n")
+    shop.export(*LIST)
+    Path("opt_outs.csv").write_text("person\n8\n9\n")
+
+    misspelled = [option.replace("lists/opt_outs", "lists/optouts") for option in LIST]
+    assert shop.list_refusal_codes(*misspelled) == ["export_not_sendable"]
+
+
+@pytest.mark.parametrize("listed", ["7", "08"])
+def test_opt_out_with_other_leading_zeros_stops_the_export_unless_that_id_exists(shop, listed):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text(f"person\n{listed}\n")
+    # The second run finds the list unchanged, and doesn't import it.
+    for _ in range(2):
+        assert shop.list_refusal_codes(*LIST) == ["export_not_sendable"]
+
+    Path("customers.csv").write_text(f"{CUSTOMERS}{listed},d@example.org,north\n")
+    shop.export(*LIST)
+    assert read_sent_rows() == SENT
+
+
+def test_truncated_opt_out_list_stops_the_export_by_default(shop):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person\n" + "".join(f"{number}\n" for number in range(8, 30)))
+    shop.export(*LIST)
+    Path("opt_outs.csv").write_text("person\n")
+
+    assert shop.list_refusal_codes(*LIST) == ["list_loss_unconfirmed"]
+
+
+@pytest.mark.parametrize("values", [[b"\x00"], [[1, None]]], ids=["binary", "list"])
+def test_type_that_csv_cannot_represent_requires_parquet(shop, values):
+    shop.start()
+    pq.write_table(pa.table({"id": values}), "source.parquet")
+    assert shop.list_refusal_codes(source="source.parquet") == ["export_not_sendable"]
+
+    output = shop.node.run_for_output(
+        "export", "exports/vendor", "--from", "source.parquet", "--to", "a.parquet"
+    )
+    assert pq.read_table("a.parquet").to_pydict() == {"id": values}
+    assert "region" in output
+
+
+def test_advice_in_a_csv_error_can_be_pasted(shop):
+    shop.start()
+    Path("customers.csv").write_bytes(CUSTOMERS.replace("north", "Köln").encode("cp1252"))
+    *_, option = re.findall(r"`(--.*?)`", shop.export(status=1)["error"]["message"])
+    shop.export(*shlex.split(option))
+
+    assert read_sent_rows()["region"][0] == "Köln"
+
+
 def test_approval_serves_a_rerun_with_the_same_list_and_route_only(shop):
     shop.start(FILTERED, build_asset_rule("exports/vendor", DEFERRED, APPROVED))
     officer = CredentialHolder.create(shop.node, "person").issue_credential(
