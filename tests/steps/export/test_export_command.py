@@ -192,7 +192,7 @@ def test_list_is_imported_before_each_export_and_after_a_restore(shop):
     assert read_sent_rows()["id"] == ["8", "9"]
 
 
-@pytest.mark.parametrize(("content", "status"), [("p7\np8\n", 2), ("007\n8\n", 1), ("", 1), (None, 1)])
+@pytest.mark.parametrize(("content", "status"), [("archer\nbaker\n", 2), ("007\n8\n", 1), ("", 1), (None, 1)])
 def test_unusable_list_stops_the_export(shop, content, status):
     shop.start(FILTERED)
     Path("opt_outs.csv").write_text("person\n9\n")
@@ -201,7 +201,7 @@ def test_unusable_list_stops_the_export(shop, content, status):
     if content is not None:
         Path("opt_outs.csv").write_text(content)
 
-    assert not re.search("007|p7", shop.export(*LIST, status=status)["error"]["message"])
+    assert not re.search("007|archer", shop.export(*LIST, status=status)["error"]["message"])
     assert not Path("vendor.csv").exists()
 
 
