@@ -195,8 +195,8 @@ def test_export_command_refuses_a_column_instead_of_changing_it(exporter, source
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
 def test_export_command_delivers_a_recorded_table_with_its_pandas_index(exporter, tmp_path, store):
-    # These columns are subject to conversions or refusals in `CONVERSIONS`.
-    converted = ["record", "levels", "rank", *["numbers", "vector", "wait"] * (store == "duckdb")]
+    # These columns are converted or refused by a store, or by an export to CSV.
+    converted = ["record", "levels", "numbers", "vector", "raw", "rank", "wait"]
     table = generate_table(Random(FIRST_SEED), "full", 0).drop_columns(converted)
     frame = convert_from_arrow(table, "pandas").iloc[::-1]
     location = tmp_path / "tables.duckdb" if store == "duckdb" else comity.Files(tmp_path, format=store)

@@ -202,7 +202,8 @@ class ExportOperations(ListOperations):
         is_hasty = self.oracle.outgoing.closed == "hasty"
         # A new list can't be applied to IDs that are already pseudonyms.
         is_too_late = name in FROM_OTHER_RUNNERS and run.listed is not None and self.oracle.outgoing.pseudonym
-        may_fail = refusal or is_hasty or is_too_late or run.kill_after or not self.is_calm
+        has_unused_list = run.listed is not None and not self.oracle.outgoing.listed
+        may_fail = refusal or is_hasty or is_too_late or has_unused_list or run.kill_after or not self.is_calm
         self.oracle.expect(may_fail, "plain work fails", f"an export of {name}", result.errors)
         self.oracle.expect(run.kill_after or not is_sent, "a failed export sends a file", name, result)
         self.done[f"export refused for {refusal or 'another reason'}"] += 1

@@ -112,8 +112,9 @@ def list_refusable_exports(file_format: str) -> list[str]:
     always = ["document", "record", "hours", "months"]
     if file_format == "parquet":
         return always
-    days = ["late_day", "latest_day", "bc_day", "infinite_day", "days"]
-    return [*always, *days, "late_moment", "infinite_moment", "infinite_zoned", "midnight"]
+    days = ["late_day", "latest_day", "bc_day", "infinite_day"]
+    without_notation = ["raw", "bytes", "numbers", "grid", "tags", "vector", "stamps", "days"]
+    return [*always, *days, *without_notation, "late_moment", "infinite_moment", "infinite_zoned", "midnight"]
 
 
 def find_effects(

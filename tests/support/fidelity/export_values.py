@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import gzip
 import re
 import uuid
@@ -56,7 +55,7 @@ def find_changed_value(found: pa.ChunkedArray, wanted: pa.ChunkedArray, *, is_cs
     for value, other in zip(delivered, expected, strict=True):
         try:
             meaning = _parse_cell(value, wanted.type) if is_csv and value is not None else value
-        except (ValueError, SyntaxError, ArithmeticError, KeyError):
+        except (ValueError, ArithmeticError, KeyError):
             return f"has the unreadable {value!r} instead of {other!r}"
         # Unlike `==`, the representation distinguishes `-0.0` from `0.0`, and finds NaN equal to itself.
         if repr(meaning) != repr(other):
@@ -111,8 +110,6 @@ def _parse_cell(text: str, data_type: pa.DataType) -> Any:
         return _parse_cell(text, data_type.value_type)
     if pa.types.is_date(data_type) or pa.types.is_timestamp(data_type):
         return text if text.endswith("infinity") else _parse_moment(text)
-    if pa.types.is_nested(data_type) or pa.types.is_binary(data_type):
-        return _parse_python(ast.parse(text, mode="eval").body)
     parsers = (
         (pa.types.is_boolean, lambda text: {"true": True, "false": False}[text.lower()]),
         (pa.types.is_integer, int),
@@ -123,17 +120,6 @@ def _parse_cell(text: str, data_type: pa.DataType) -> Any:
         (pa.types.is_temporal, lambda text: pd.Timedelta(text).value),
     )
     return next((parse for matches, parse in parsers if matches(data_type)), str)(text)
-
-
-def _parse_python(node: ast.expr) -> Any:
-    """Evaluate Python's notation for bytes, a list, or a struct, which may contain `nan` and pandas timestamps."""
-    if isinstance(node, ast.List):
-        return list(map(_parse_python, node.elts))
-    if isinstance(node, ast.Name):
-        return float(node.id)
-    if isinstance(node, ast.Call) and ast.unparse(node.func) == "Timestamp":
-        return _parse_moment(ast.literal_eval(node.args[0]))
-    return ast.literal_eval(node)
 
 
 def _parse_moment(text: str) -> int:
