@@ -54,6 +54,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "dbt",
         "decide",
         "engines",
+        "export",
         "flood",
         "grow",
         "hierarchy",
