@@ -158,7 +158,16 @@ class Export:
             self._import_list(entry, source)
         with _open_staging_folder() as folder:
             output = ExportLocation(self._asset, folder, self._destination.file_format, self._list_ids)
-            version = self._run_step(self._source, inputs, output, route, self._read_rows)
+            try:
+                version = self._run_step(self._source, inputs, output, route, self._read_rows)
+            except StepError as exc:
+                if not self._list_states or "input_without_lineage" not in exc.codes:
+                    raise
+                # After audit mode, the node needs a new record of a list even if it is unchanged.
+                self._list_states.clear()
+                for entry, _ in self._lists:
+                    self._import_list(entry, self._create_list_source(entry), is_forced=True)
+                version = self._run_step(self._source, inputs, output, route, self._read_rows)
             self.report.version = version
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = output.file.open("rb")
@@ -187,14 +196,17 @@ class Export:
         destination = self._destination
         return ExportRoute(identity.display, destination.display, is_ignored, destination.is_gzipped), inputs
 
-    def _import_list(self, entry: ListImport, source: Source) -> None:
+    def _import_list(self, entry: ListImport, source: Source, *, is_forced: bool = False) -> None:
         """Record a list's IDs, from which the node builds its index."""
         _, inputs = self._locate(source, "")
         if any(each.name == entry.asset for each in inputs):
             raise ConfigError(
                 f"A governed step already writes {entry.asset} to this location. Remove its --list."
             )
-        if (unchanged := entry.read_if_recorded(self.client, self._create_list_source(entry))) is not None:
+        unchanged = (
+            None if is_forced else entry.read_if_recorded(self.client, self._create_list_source(entry))
+        )
+        if unchanged is not None:
             self._list_ids[entry.asset] = unchanged
             self._list_states[escape_asset_name(entry.asset)] = "matches"
             return

@@ -28,9 +28,9 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion, translate_disk_errors
 from comity.steps.tables.arrow import parse_table
 from comity.steps.tables.csv_reader import open_csv_reader
-from comity.steps.tables.formats import CsvSettings
+from comity.steps.tables.formats import CsvSettings, build_unwritable_error
 from comity.steps.tables.open_file import OpenFile
-from comity.steps.tables.parquet_batches import to_batch_reader
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +121,7 @@ class FileSource(Source):
     def _open_reader(self) -> Any:
         file = self._open_file()
         if self._url.file_format == "parquet":
+            _require_stored_index(ParquetTable(file).schema)
             return to_batch_reader(read_written_cells(file, "parquet"))
         stream = io.BytesIO(file) if isinstance(file, bytes) else cast("BinaryIO", file.open_view())
         return open_csv_reader(stream, **asdict(self._settings))
@@ -132,6 +133,15 @@ class FileSource(Source):
             return cast("OpenFile", _RemoteFile(self._stack.enter_context(self._url.open_for_reading())))
         with translate_disk_errors(f"Cannot read {path}"):
             return OpenFile(path.resolve())
+
+
+def _require_stored_index(schema: Any) -> None:
+    """Refuse a named `RangeIndex`, which pandas stores only in the file's metadata."""
+    metadata: dict[str, Any] = schema.pandas_metadata or {}
+    for level in metadata.get("index_columns", ()):
+        if not isinstance(level, str) and (name := level.get("name")):
+            message = f"The pandas index {name!r} isn't stored as a column. Write the file with `index=True`."
+            raise build_unwritable_error("column_not_writable", message, column=name)
 
 
 @dataclass(frozen=True, slots=True)

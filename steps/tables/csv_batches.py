@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, BinaryIO, Final
 
@@ -16,16 +17,13 @@ import numpy as np
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, serialize_table, summarize_csv
 from comity.steps.tables.batches import EVEN_BATCH_ROWS, BatchedTable, iter_even_batches
-from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
-from comity.steps.tables.pandas_types import ARROW_ERRORS, STRING_TYPES, decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 _PANDAS_CHUNK_CELLS: Final = 100_000
 """The number of cells that pandas formats together. It omits the time from durations if all of them are whole days."""
 _POSITIONAL_FLOATS: Final = (1e-4, 1e10)
 """The range in which neither Arrow nor Python writes a float with an exponent."""
-_TIMESTAMP_SECONDS_MAX: Final = 971_000_000_000
-"""The distance from 1970 up to which Arrow formats a timestamp correctly, which is until about the year 32767."""
 
 
 def write_large_csv(table: BatchedTable, file: BinaryIO) -> None:
@@ -109,15 +107,10 @@ def _format_column(batch: Table, name: str) -> Any:
         return _quote_texts(texts)
     if pa.types.is_decimal(kind):
         return decode_dictionary(column)
-    if (pa.types.is_timestamp(kind) or pa.types.is_date(kind)) and _has_valid_years(column):
-        texts = decode_dictionary(column).cast(pa.string())
-        has_zone = getattr(kind, "tz", None)
-        return pc.replace_substring_regex(texts, r"([+-]\d\d)(\d\d)$", r"\1:\2") if has_zone else texts
-    if pa.types.is_timestamp(kind):
-        seconds = decode_dictionary(column).cast(pa.timestamp("s", kind.tz), safe=False).cast(pa.int64())
-        if pc.max(pc.abs(seconds)).as_py() > _TIMESTAMP_SECONDS_MAX:
-            message = f"Cannot write column {name!r} to a csv file, because a timestamp is infinite or out of range."
-            raise build_unwritable_error("column_not_writable", message, column=name)
+    if pa.types.is_timestamp(kind) or pa.types.is_date(kind):
+        # `serialize_table` raises the error that names the column.
+        with suppress(OverflowError):
+            return csv_cells.format_dates(decode_dictionary(column))
     if pa.types.is_integer(column.type) or pa.types.is_null(column.type):
         return column
     if pa.types.is_boolean(column.type):
@@ -127,15 +120,6 @@ def _format_column(batch: Table, name: str) -> Any:
     # The second column prevents the special formatting of tables with only one column.
     pair = pa.table([column, pa.nulls(len(column))], names=[name, f"{name}_"])
     return csv_cells.read_verbatim_cells(serialize_table(pair, "csv"), 2, [0])[0]
-
-
-def _has_valid_years(column: Any) -> bool:
-    """Check whether all dates or timestamps are in the years 1 to 9999. Arrow may format others incorrectly."""
-    try:
-        pc.min_max(decode_dictionary(column)).as_py()
-    except ARROW_ERRORS:
-        return False
-    return True
 
 
 def _quote_texts(texts: Any) -> Any:

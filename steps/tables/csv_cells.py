@@ -93,6 +93,9 @@ _NAN_STRINGS: Final = ["NaN", "nan"]
 SINGLE_COLUMN_NULL: Final = "NA"
 """How a missing value is written in a single-column table, where an empty line wouldn't be read as a row."""
 _ZONE: Final = r"([+-]\d\d)(\d\d)$"
+_PER_SECOND: Final = {"s": 1, "ms": 10**3, "us": 10**6}
+_DAYS_MAX: Final = 11_000_000
+"""The distance from 1970 up to which dates are written. Arrow can't format years beyond 32767."""
 _ISO_DATETIME: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
 _INTEGER_LIMIT: Final = 2**64
 """pandas reads integers of this size or larger as text."""
@@ -591,8 +594,10 @@ def _format_cells(column: Any, texts: Any) -> Any:
     if kind == pa.time64("ns"):
         # Python's times, which pandas formats, have only microseconds.
         return column.cast(pa.string())
-    if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
-        return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
+    if pa.types.is_date(kind) or pa.types.is_timestamp(kind):
+        return format_dates(column)
+    if pa.types.is_decimal(kind):
+        return column.cast(pa.string())
     if pa.types.is_interval(kind) and column.null_count < len(column):
         raise TypeError("calendar intervals have no CSV format")
     if pa.types.is_floating(kind):
@@ -600,6 +605,30 @@ def _format_cells(column: Any, texts: Any) -> Any:
     if _is_temporal_or_decimal(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
         return texts
     return _quote_all_cells(pc.if_else(column.is_valid(), texts, None))
+
+
+def format_dates(column: Any) -> Any:
+    """Format dates or timestamps in ISO 8601.
+
+    Raises:
+        OverflowError: if a value is infinite, or so distant that Arrow would write another date or a placeholder.
+    """
+    kind = column.type
+    if pa.types.is_date(kind) or kind.unit != "ns":
+        for limit in pc.min_max(column).values():
+            is_days = pa.types.is_date32(kind)
+            per_day = 1 if is_days else 86_400 * _PER_SECOND[getattr(kind, "unit", "ms")]
+            if abs(limit.value or 0) > _DAYS_MAX * per_day:
+                raise OverflowError
+    texts = column.cast(pa.string())
+    if not getattr(kind, "tz", None):
+        return texts
+    # Arrow drops the seconds of a historical offset, which would shift the time, so such values are written in UTC.
+    utc = column.cast(pa.timestamp(kind.unit, "UTC"))
+    is_shifted = pc.not_equal(pc.second(pc.local_timestamp(column)), pc.second(utc))
+    if pc.any(is_shifted).as_py():
+        texts = pc.if_else(is_shifted, utc.cast(pa.string()), texts)
+    return pc.replace_substring_regex(texts, _ZONE, r"\1:\2")
 
 
 def _quote_all_cells(texts: Any) -> Any:
