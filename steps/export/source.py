@@ -108,6 +108,8 @@ class SourceLocation(AssetLocation):
 
     def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
+        # The output has the same columns as the source, so each copy would otherwise be explained by itself.
+        lifecycle.get_copy_detector().ignores_unclassified = True
         return self._source.to_input_asset(lifecycle, self)
 
     def parse_version(self, version: StoredVersion[Any]) -> object:

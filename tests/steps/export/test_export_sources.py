@@ -50,6 +50,21 @@ def test_recorded_source_keeps_its_classes_but_a_copy_only_if_it_is_named(shop):
     assert shop.export(source="copy.parquet")["source_asset"] == ""
 
 
+@pytest.mark.parametrize(
+    "ids", [[f"cust-{n}" for n in range(300)], [7_919 * n for n in range(1, 301)]], ids=["text", "integer"]
+)
+def test_copy_of_a_pseudonymized_column_is_not_sent_in_clear(shop, ids):
+    shop.start('outgoing\nkeep = ["ref", "orders"]\npseudonymize = ["id"]')
+    orders = [number % 7 for number in range(300)]
+    table = pd.DataFrame({"id": ids, "ref": ids, "orders": orders})
+    shop.record(comity.Asset("accounts", file="stored.parquet"), table)
+    shop.export(source="stored.parquet")
+
+    sent = read_sent_rows()
+    assert sent["ref"] == sent["id"] != list(map(str, ids))
+    assert sent["orders"] == list(map(str, orders))
+
+
 def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
     shop.start(WITH_CONTACT)
     shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)
