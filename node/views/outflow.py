@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import RecordRow
 from comity.node.views.uses import iter_record_batches, list_copy_approvers, may_have_read_inputs
@@ -194,7 +195,8 @@ def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
             continue
         if source := get_extract_source(group.asset):
             yield EgressPath(source, "agent", intent.requester), group.asset
-        if group.external_effect:
+        # The effect of `comity export` is listed with its version, if there is one.
+        if group.external_effect and intent.run.orchestrator != EXPORT_ORCHESTRATOR:
             yield EgressPath(group.asset, "effect", ""), group.asset
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -22,6 +21,7 @@ from comity.steps.export.destinations import UploadedFile, require_reachable, up
 from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.filter_lists import ListImport
+from comity.steps.export.mistakes import Expectations
 from comity.steps.export.source import Source, SourceLocation, find_source_record
 from comity.steps.export.staging import ExportLocation, StagedLocation
 from comity.steps.lifecycle.errors import (
@@ -126,11 +126,18 @@ class Export:
             return DatabaseSource(location, table)
         if not _has_table_suffix(location):
             raise ConfigError("--from must be a .csv or .parquet file. To read from a database, add --table.")
-        return FileSource(FileUrl.parse(location), self._options.csv)
+        return self._create_file_source(location, self._options.csv)
+
+    def _create_file_source(self, location: str, settings: CsvSettings) -> Source:
+        url = FileUrl.parse(location)
+        # Adding an empty suffix resolves a local link.
+        if url.with_suffix_added("").display == self._destination.display:
+            raise ConfigError("--to is one of the export's sources, which would be overwritten.")
+        return FileSource(url, settings)
 
     def _create_list_source(self, entry: ListImport) -> Source:
         if _has_table_suffix(entry.source):
-            return FileSource(FileUrl.parse(entry.source), CsvSettings())
+            return self._create_file_source(entry.source, CsvSettings())
         if not self._options.table or "://" in entry.source:
             raise ConfigError(
                 f"The source of the list {entry.asset} must be a .csv or .parquet file, or the name of a table in"
@@ -149,15 +156,13 @@ class Export:
         with _report_file_errors("The destination is not usable"):
             require_reachable(self._destination)
         route, inputs = self._locate(self._source, self._options.source_asset)
-        sources = [self._options.source, *(entry.source for entry, _ in self._lists)]
-        if route.source == route.destination or self._destination.address in map(os.path.realpath, sources):
-            raise ConfigError("--to is one of the export's sources, which would be overwritten.")
         self.report.source = route.source
         self.report.source_asset = inputs[0].name if inputs else ""
         for entry, source in self._lists:
             self._import_list(entry, source)
+        expected = Expectations(self._list_ids, self._source.is_separator_detected)
         with _open_staging_folder() as folder:
-            output = ExportLocation(self._asset, folder, self._destination.file_format, self._list_ids)
+            output = ExportLocation(self._asset, folder, self._destination.file_format, expected)
             try:
                 version = self._run_step(self._source, inputs, output, route, self._read_rows)
             except StepError as exc:
@@ -264,9 +269,7 @@ class Export:
                 self._show_progress(f"comparing the source with the record of {inputs[0].name}")
                 step.read(inputs[0].name, pa.Table)
             with _report_file_errors(f"Cannot read the source of {name}"):
-                if isinstance(output, ExportLocation) and source.may_have_merged_columns():
-                    output.unsplit_rows = source.peek_rows()
-                rows = read(source.get_reader())
+                rows = read(source.open_reader())
             step.write(name, rows)
             self._show_progress(f"checking and recording {name}")
         if route is not None:

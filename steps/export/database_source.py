@@ -38,6 +38,7 @@ class DatabaseSource(Source):
         self._duckdb_path = get_duckdb_path(url)
         self._stack = ExitStack()
         self._is_view = False
+        self._dataset_name = ""
         self._partition_column = ""
         self._hashed: dict[str, tuple[PartitionFilter, str, MeasuredVersion]] = {}
         self._stored_tables: list[Any] = []
@@ -52,6 +53,7 @@ class DatabaseSource(Source):
             if (dataset := target.get_dataset()) is None:
                 raise FileMissingError(f"Cannot find {target}. Check --table, and the login's privileges.")
             self._is_view = is_view(target)
+        self._dataset_name = dataset.name
         return SourceIdentity(f"{dataset.namespace}, table {dataset.name}", [dataset])
 
     @contextmanager
@@ -83,7 +85,12 @@ class DatabaseSource(Source):
         name = location.name
         media_type = lifecycle.fetch_recorded_media_type(name, location.asset.partition)
         if self._duckdb_path is not None and not is_table_media_type(media_type):
-            return DuckDB(self._duckdb_path).get_input_asset(name, location.asset.slot.path)
+            store = DuckDB(self._duckdb_path)
+            stored = store.primary_storage.get_dataset_location(location.asset.slot)
+            # The store would return the asset's rows, whichever table was named.
+            if stored is None or stored.name.split(".")[-2:] != self._dataset_name.split(".")[-2:]:
+                raise _build_changed_error(f"{self._table} is not where {location.asset.name} is stored")
+            return store.get_input_asset(name, location.asset.slot.path)
 
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
             if not media_type:
@@ -109,7 +116,7 @@ class DatabaseSource(Source):
         if isinstance(version.content, LoadedTable):
             self._stored_tables.append(convert_to_arrow(version.content.to_typed_table()))
 
-    def _open_reader(self) -> Any:
+    def open_reader(self) -> Any:
         if self._stored_tables:
             return pa.concat_tables(self._stored_tables).to_reader()
         target = self._target

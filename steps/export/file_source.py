@@ -52,6 +52,7 @@ class FileSource(Source):
             raise ConfigError(f"{url.display} is compressed. Decompress it before you export it.")
         self._url = url
         self._settings = settings
+        self.is_separator_detected = url.file_format == "csv" and not settings.separator
         self._stack = ExitStack()
         self._verified: InMemoryFile | LargeFile | None = None
 
@@ -114,11 +115,7 @@ class FileSource(Source):
     def accept_version(self, version: StoredVersion[Any]) -> None:
         self._verified = cast("FormattedFile", version.content).plaintext
 
-    def may_have_merged_columns(self) -> bool:
-        is_detected = self._url.file_format == "csv" and not self._settings.separator
-        return is_detected and len(self.get_reader().schema) == 1
-
-    def _open_reader(self) -> Any:
+    def open_reader(self) -> Any:
         file = self._open_file()
         if self._url.file_format == "parquet":
             _require_stored_index(ParquetTable(file).schema)

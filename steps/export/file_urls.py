@@ -32,8 +32,8 @@ _URL: Final = re.compile(
 """Matches a URL without a query string or a glob. The path can't contain `@` after a user or a port,
 because it could then be the rest of a password that contains a slash.
 """
-_INVALID_PATH: Final = re.compile(r"[*?\[]|/$|^[^/]*(@[^/]*:|:.*@)")
-"""Matches a glob, a directory, or an address in the style of scp, such as `user@host:vendor.csv`."""
+_INVALID_PATH: Final = re.compile(r"[*?\[]|/$|^[^/]*(@[^/]*:|:.*@)|:[^/]*@")
+"""Matches a glob, a directory, a mistyped URL with a password, or an address in the style of scp, such as `user@host:a.csv`."""
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key(_id)?$|credential|connection_string", re.IGNORECASE)
 
 

@@ -41,7 +41,7 @@ class ListImport:
         """Return the IDs if importing them would repeat the latest version, and so needlessly void an approval."""
         # The import itself reports any problem.
         with suppress(ComityError), source.open_snapshot():
-            ids = self.read_ids(source.get_reader())
+            ids = self.read_ids(source.open_reader())
             data = serialize_table(with_table_kind(ids, get_default_table_kind(ids)), "parquet")
             request = ReadRequest("", self.asset, hashlib.sha256(data).hexdigest(), len(data))
             response = client.verify_input(request)

@@ -37,7 +37,9 @@ def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
         `ConfigError`: if the host key is unknown or has changed. No credential has been sent in that case.
     """
     paramiko: Any = import_module("paramiko")
-    host, port, timeout = options["hostname"], int(options["port"]), float(options.get("timeout", TIMEOUT_S))
+    host = options["hostname"]
+    port = int(options["port"])
+    timeout = float(options.get("timeout", TIMEOUT_S))
     known_hosts = Path(options.get("known_hosts", _KNOWN_HOSTS)).expanduser()
 
     def reject_host_key(_client: object, name: str, key: Any) -> None:

@@ -6,8 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from itertools import chain
-from typing import Any, Final
+from typing import Any
 
 from comity.node.client import CodedReason, NodeClient
 from comity.node.client.problems import format_truncated_list
@@ -23,13 +22,8 @@ from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
-from comity.steps.tables.arrow import Table, pa
-from comity.steps.tables.batches import read_next_batch
+from comity.steps.tables.arrow import pa
 from comity.steps.tables.data_frames import RequestedTableType
-
-SAMPLE_ROWS: Final = 100_000
-SAMPLE_BYTES: Final = 32 * 1_048_576
-"""The limits on the first rows of a recorded source, which are searched for copies of its classified columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +40,7 @@ class SourceIdentity:
 class Source(ABC):
     """A table or file to export. Its rows can be read once, after any comparison with a record."""
 
-    _reader: Any = None
+    is_separator_detected = False
 
     @abstractmethod
     def identify(self) -> SourceIdentity:
@@ -62,7 +56,7 @@ class Source(ABC):
 
     @abstractmethod
     def accept_version(self, version: StoredVersion[Any]) -> None:
-        """Take note of a partition that matches its record."""
+        """Remember the content of a partition that matches its record."""
 
     def describe_writes(self, asset: str) -> WriteEvidence:
         """Return what the node must know to decide whether the record of `asset` still describes the source."""
@@ -70,37 +64,12 @@ class Source(ABC):
         return WriteEvidence()
 
     @abstractmethod
-    def _open_reader(self) -> Any: ...
-
-    def get_reader(self) -> Any:
+    def open_reader(self) -> Any:
         """Return an Arrow batch reader over all rows."""
-        if self._reader is None:
-            self._reader = self._open_reader()
-        return self._reader
-
-    def may_have_merged_columns(self) -> bool:
-        """Check whether the source has a single column only because no separator was detected."""
-        return False
-
-    def peek_rows(self) -> Table:
-        """Return the first rows, which the reader will still yield."""
-        reader = self.get_reader()
-        remaining = iter(reader)
-        first: list[Any] = []
-        rows = 0
-        size = 0
-        while (
-            rows < SAMPLE_ROWS and size < SAMPLE_BYTES and (batch := read_next_batch(remaining)) is not None
-        ):
-            first.append(batch)
-            rows += batch.num_rows
-            size += batch.nbytes
-        self._reader = pa.RecordBatchReader.from_batches(reader.schema, chain(first, remaining))
-        return pa.Table.from_batches(first, reader.schema).slice(0, SAMPLE_ROWS)
 
 
 class SourceLocation(AssetLocation):
-    """One recorded partition of a source. `Step.read` verifies all partitions, but returns only the first rows."""
+    """One recorded partition of a source. `Step.read` verifies all partitions, but returns no rows."""
 
     def __init__(self, asset: Asset, source: Source) -> None:
         super().__init__(asset)
@@ -108,8 +77,6 @@ class SourceLocation(AssetLocation):
 
     def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
-        # The output has the same columns as the source, so each copy would otherwise be explained by itself.
-        lifecycle.get_copy_detector().ignores_unclassified = True
         return self._source.to_input_asset(lifecycle, self)
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
@@ -117,8 +84,8 @@ class SourceLocation(AssetLocation):
         return pa.table({})
 
     def convert_tables(self, tables: Sequence[Any], requested: RequestedTableType) -> object:
-        del tables, requested
-        return self._source.peek_rows()
+        del requested
+        return tables[0]
 
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         raise NotImplementedError

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, cast
 
 from comity.node.client import CodedReason
 from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms
@@ -25,8 +24,12 @@ from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStor
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import Table
+from comity.steps.tables.column_values import tee_first_batches
 from comity.steps.tables.formats import FileFormat
 from comity.steps.tables.table_inspection import find_column_names
+
+SAMPLE_ROWS: Final = 100_000
+"""The number of rows that are profiled, and searched for copies of protected columns."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,19 +85,14 @@ class StagedLocation(StoreLocation):
 
 
 class ExportLocation(StagedLocation):
-    """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result.
-
-    `lists` has the IDs of each imported list. `unsplit_rows` is set to the first rows of a CSV source in which no
-    separator was detected.
-    """
+    """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result."""
 
     def __init__(
-        self, asset: Asset, folder: Path, file_format: FileFormat, lists: Mapping[str, Table]
+        self, asset: Asset, folder: Path, file_format: FileFormat, expected: mistakes.Expectations
     ) -> None:
         super().__init__(asset, folder, file_format)
         self._file_format = file_format
-        self._lists = lists
-        self.unsplit_rows: Table | None = None
+        self._expected = expected
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
@@ -112,7 +110,7 @@ class ExportLocation(StagedLocation):
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         permitted = lifecycle.require_permitted_output(self.name, "")
         if permitted.export is not None and permitted.export.kind == "listed":
-            super().write(lifecycle, self._check_for_mistakes(lifecycle, permitted, table))
+            super().write(lifecycle, self._inspect_source(lifecycle, table))
             return
         terms = permitted.export or ExportTerms("open")
         if terms.kind == "any":
@@ -124,16 +122,24 @@ class ExportLocation(StagedLocation):
         report_table_columns(unlisted, table, lambda value: value, lifecycle.exports.report_columns)
         raise _build_first_run_error(lifecycle, self.asset.name, permitted, names)
 
-    def _check_for_mistakes(
-        self, lifecycle: StepLifecycle, permitted: PermittedOutput, reader: Any
-    ) -> object:
-        if self.unsplit_rows is not None:
-            require_no_merged_columns(self.unsplit_rows, permitted)
-        mistakes.require_lists_used(permitted, self._lists)
+    def _inspect_source(self, lifecycle: StepLifecycle, table: object) -> object:
+        """Check the first rows, which the step would otherwise load with all others, and return the rows to write."""
+        first, reader = cast("tuple[Table, Any]", tee_first_batches(table))
+        sample = first.slice(0, SAMPLE_ROWS)
+        for name in {entry.asset for entry in lifecycle.request.inputs}:
+            lifecycle.track_loaded_input(name, sample)
+        lifecycle.check_column_copies(self.name, sample, lambda value: value)
+        lifecycle.precompared_outputs.add(self.asset.slot.name)
+
+        permitted = lifecycle.require_permitted_output(self.name, "")
+        if self._expected.is_separator_detected:
+            require_no_merged_columns(sample, permitted)
+        mistakes.require_lists_used(permitted, self._expected.lists)
+        mistakes.require_no_duplicate_of_replaced(sample, permitted)
         if self._file_format == "csv":
-            mistakes.require_csv_types(reader.schema, permitted)
-        mistakes.warn_about_missing_columns(reader.schema.names, permitted, lifecycle.client.warn)
-        return mistakes.check_leading_zeros(reader, permitted, self._lists)
+            mistakes.require_csv_types(sample.schema, permitted)
+        mistakes.warn_about_missing_columns(sample.column_names, permitted, lifecycle.client.warn)
+        return mistakes.check_leading_zeros(reader, permitted, self._expected.lists)
 
 
 def _build_first_run_error(

@@ -10,11 +10,10 @@ value or a hash.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from functools import cache
+from typing import TYPE_CHECKING
 
 from comity.node.client import (
     CodedReason,
@@ -46,26 +45,14 @@ from comity.steps.tables.formats import build_unwritable_error
 if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn, LoadedColumns
 
-_STREAM_PART_ROWS_MIN: Final = 10_000
-"""The minimum number of a stream's rows that are compared with the inputs at a time."""
-
 
 class ColumnCopyDetector:
-    """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs.
-
-    Attributes:
-        ignores_unclassified: Whether to track only classified and masked input columns. Normally, values aren't a copy
-            if an unclassified input column has them too, so nothing is found in an output that equals its input.
-    """
-
-    ignores_unclassified = False
+    """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs."""
 
     def __init__(self, client: RetryingClient, response: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
         self._loaded: LoadedColumns | None = None
         self._tracked_parts: set[tuple[str, object]] = set()
-        self._loaded_rows = Counter[str]()
-        self._warn_once = cache(client.warn)
         self.refresh(response)
 
     def refresh(self, response: StepResponse) -> None:
@@ -106,13 +93,8 @@ class ColumnCopyDetector:
             compared for output_classes in self._compared.classes.values() for compared in output_classes
         ]
         columns = redact_errors(lambda: list(iter_in_memory_columns(value, snapshot=True)))()
-        if self.ignores_unclassified:
-            columns = [column for column in columns if _get_input_column_classes(asset, column.name, classes)]
         if columns:
             self._tracked_parts.add((asset, part))
-            self._loaded_rows[asset] += sum(
-                column.rows for column in columns if column.name == columns[0].name
-            )
         redact_errors(self._loaded.add_table)(
             asset, columns, lambda name: bool(_get_input_column_classes(asset, name, classes))
         )
@@ -134,27 +116,6 @@ class ColumnCopyDetector:
         A scan is needed if a loaded input column has a class that a copy in this output would inherit.
         """
         return bool(self._get_classified_sources(asset))
-
-    def tee_output(self, output: PermittedOutput, spec: OutputSpec, value: object) -> tuple[object, object]:
-        """Return the table to pass to `find_new_copies`, and the value to write.
-
-        A stream is compared in parts that have as many rows as its largest classified input, so it needn't fit in
-        memory. Only the first part is compared before the permit is applied. It is too late for another vote after
-        that, so reading the stream raises `UnwritableError` if a later part has a new copy.
-        """
-        from comity.steps.tables.column_values import tee_in_parts, tee_table
-
-        def require_no_new_copies(part: object) -> None:
-            for copy in self._find_copies(output, spec, part):
-                text = (
-                    f"Column {copy.describe()}, but not in the first rows of the stream. Remove those values, declare"
-                    " the column's source, or list the column under `plain` in the policy."
-                )
-                raise build_unwritable_error("column_copied", text, column=copy.column, source=copy.source)
-
-        sizes = [self._loaded_rows[source.asset] for source in self._get_classified_sources(output.asset)]
-        rows = max([_STREAM_PART_ROWS_MIN, *sizes])
-        return tee_table(value, partial(tee_in_parts, rows=rows, check=require_no_new_copies))
 
     def find_new_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
         """Find the output columns that copy protected input columns without the members having voted on the copy.
@@ -273,21 +234,21 @@ class ColumnCopyDetector:
         )
         if not classes:
             if copy.is_whole:
-                self._warn_once(
+                self._client.warn(
                     f"In {asset}, {copy.describe()} but is NOT masked, because the policy lists it under"
                     f" `plain`. To mask it, add `{copy.column}` to the rule."
                 )
             return None
         if match.extent == "doubtful":
             fix = "add it to the masking rule" if REPLACED in enforced_classes else "declare its source"
-            self._warn_once(
+            self._client.warn(
                 f"Column `{copy.column}` in {asset} may be a copy of `{copy.source}`. Comity left it"
                 " unchanged, because the matching values could be a coincidence or come from another input"
                 f" column. If it is a copy, {fix}. Otherwise, list it under `plain` in the policy."
             )
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
-            self._warn_once(
+            self._client.warn(
                 f"In {asset}, {copy.describe()}, but the coalition's rules do not apply to copied columns"
                 f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
             )

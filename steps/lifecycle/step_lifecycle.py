@@ -559,7 +559,9 @@ class StepLifecycle:
             return value
         if not detector.needs_comparison(output.asset):
             return value
-        table, value = detector.tee_output(output, spec, value)
+        from comity.steps.tables.column_values import tee_table
+
+        table, value = tee_table(value)
         if copies := detector.find_new_copies(output, spec, describe(table)):
             self._request_second_decision([*detector.copies, *copies])
             detector.refresh(self.response)

@@ -26,7 +26,6 @@ from comity.steps.tables.arrow import (
 )
 from comity.steps.tables.batches import (
     get_batch_source,
-    iter_even_batches,
     read_first_batches,
     read_next_batch,
     resume_batches,
@@ -183,24 +182,6 @@ def tee_first_batches(reader: Any) -> tuple[object, object]:
     return table, table.to_reader() if rest is None else _to_reader(
         reader.schema, resume_batches(first, rest)
     )
-
-
-def tee_in_parts(reader: Any, rows: int, check: Callable[[Any], None]) -> tuple[object, object]:
-    """Return a table with a reader's first `rows` rows, and a reader over all rows.
-
-    The new reader passes each later part of that size to `check`, before it returns any of that part's rows.
-    """
-    parts = iter_even_batches(_iter_stream_batches(reader), rows)
-    table = next(parts, reader.schema.empty_table())
-
-    def iter_checked_parts() -> Iterator[Any]:
-        for part in parts:
-            check(part)
-            yield part
-
-    if len(table) < rows:
-        return table, table.to_reader()
-    return table, _to_reader(reader.schema, resume_batches([table], iter_checked_parts()))
 
 
 def _iter_stream_batches(reader: Any) -> Iterator[Any]:

@@ -151,7 +151,8 @@ class CsvTable:
     """
 
     def __init__(self, file: OpenFile | bytes, *, adopted: bool = False) -> None:
-        self._file, self._adopted = file, adopted
+        self._file = file
+        self._adopted = adopted
         self._rows: int | None = None
 
     @cached_property

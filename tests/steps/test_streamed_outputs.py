@@ -14,7 +14,6 @@ import pytest
 import comity
 from comity.node.client import CodedReason
 from comity.steps.enforcement.restriction import restrict_table
-from comity.steps.lifecycle import column_copies
 from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches, csv_batches, parquet_batches
 from comity.steps.tables.arrow import serialize_table
@@ -71,7 +70,6 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(csv_batches, "EVEN_BATCH_ROWS", BATCH_ROWS)
     monkeypatch.setattr(csv_batches, "READ_CHUNK_BYTES", 100_000)
     monkeypatch.setattr(large_files, "LARGE_FILE_BYTES", 1_000)
-    monkeypatch.setattr(column_copies, "_STREAM_PART_ROWS_MIN", 100)
 
 
 def write(node, name: str, file: Path, table: object, source: str = "") -> comity.Version:
@@ -80,7 +78,6 @@ def write(node, name: str, file: Path, table: object, source: str = "") -> comit
         node, inputs=[source] if source else [], outputs=outputs, store=node.home / "data"
     ) as step:
         if source:
-            step._lifecycle.get_copy_detector().ignores_unclassified = True
             step.read(source)
         step.write(name, table)
     return step.versions[0]
@@ -158,21 +155,15 @@ def test_rows_with_contact_data_never_reach_the_disk(node, tmp_path):
     assert not any(file.is_file() for file in tmp_path.rglob("*"))
 
 
-@pytest.mark.parametrize("first_copy", [0, 2_000])
-def test_copies_are_detected_in_every_part_of_a_stream(node, tmp_path, first_copy):
-    ids = make_people(0, 1_000)["id"].to_pylist()
+def test_copy_is_detected_in_a_stream_that_is_sorted_by_person(node, tmp_path):
+    people = make_people(0, 30)["id"].to_pylist()
     with open_step(node, outputs=["sample"], store=node.home / "data") as step:
-        step.write("sample", pa.table({"id": ids, "reference": ids}))
-    ids = [*ids, *make_people(1_000, 1_000)["id"].to_pylist(), *ids]
-    references = [f"order {row}" if row < first_copy else ids[row] for row in range(3_000)]
-    stream, file = to_stream(pa.table({"id": ids, "reference": references})), tmp_path / "a.csv"
-    if first_copy:
-        with pytest.raises(comity.WriteRefused) as caught:
-            write(node, "copies/late", file, stream, "sample")
-        assert (caught.value.codes, file.exists()) == (["column_copied"], False)
-    else:
-        assert write(node, "copies/whole", file, stream, "sample").rows == 3_000
-        assert pd.read_csv(file)["reference"].str.startswith("p_").all()
+        step.write("sample", pa.table({"id": people}))
+    ids = sorted(people * 10_000)
+    file = tmp_path / "a.csv"
+    write(node, "copies/whole", file, to_stream(pa.table({"id": ids, "reference": ids})), "sample")
+
+    assert pd.read_csv(file)["reference"].str.startswith("p_").all()
 
 
 def test_rounded_subject_ids_are_refused_in_a_streamed_csv_file(node, tmp_path):

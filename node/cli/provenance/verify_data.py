@@ -47,7 +47,8 @@ def verify_data_file(path: Path, version: tuple[Content, PermittedPartition] | N
         )
     content, permitted = version
     _require_file_digest(content)
-    report, skip_reason = DataReport(str(path)), explain_skipped_table(content, permitted)
+    report = DataReport(str(path))
+    skip_reason = explain_skipped_table(content, permitted)
     with ExitStack() as stack, translate_os_errors(path, "checked"):
         file = stack.enter_context(path.open("rb"))
         head = file.read(_CHUNK_BYTES)
@@ -57,7 +58,8 @@ def verify_data_file(path: Path, version: tuple[Content, PermittedPartition] | N
         if is_gzipped and content.media_type == "text/csv":
             chunks = _decompress(path, chunks, content.size)
             report.not_checked["gzip"] = _UNCHECKED["gzip"]
-        table, copy = path.resolve(), None
+        table = path.resolve()
+        copy = None
         if not skip_reason and (is_gzipped or not table.is_file()):
             table = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="comity-verify-")), "table")
             copy = stack.enter_context(table.open("wb"))
@@ -102,7 +104,8 @@ def _require_file_digest(content: Content) -> None:
 
 def _has_content(chunks: Iterator[bytes], content: Content, copy: BinaryIO | None) -> bool:
     """Compare a stream with a version's size and digest, and stop reading as soon as the stream is too long."""
-    hasher, size = hashlib.sha256(), 0
+    hasher = hashlib.sha256()
+    size = 0
     for chunk in chunks:
         size += len(chunk)
         if size > content.size:
@@ -123,10 +126,12 @@ def _decompress(path: Path, chunks: Iterator[bytes], size: int) -> Iterator[byte
         )
         return RequestRefusedError("gzip_invalid", f"{path} {problem}.", hint=hint)
 
-    decompressor, remaining = zlib.decompressobj(zlib.MAX_WBITS | 16), size + 1
+    decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
+    remaining = size + 1
     # No compressor adds this much, but empty blocks could pad a file without limit.
     compressed_max = 2 * size + 1_024
-    pending, is_complete = next(chunks), False
+    pending = next(chunks)
+    is_complete = False
     if int.from_bytes(pending[3:4]) & _GZIP_FIELD_FLAGS:
         raise build_error(
             "has a file name, a comment, or extra data in its gzip header, which no record covers"

@@ -95,10 +95,8 @@ def check_table(path: Path, content: Content, permitted: PermittedPartition, rep
 
 
 def _run_checks(path: Path, permitted: PermittedOutput) -> CheckedFile:
-    process, job = (
-        create_file_check_process(),
-        FileCheckJob(str(path), permitted, is_full=False, is_received=True),
-    )
+    process = create_file_check_process()
+    job = FileCheckJob(str(path), permitted, is_full=False, is_received=True)
     try:
         result = process.run_job(job, _CHECK_TIMEOUT_S, lambda: False)
     except JobProcessError as exc:
@@ -120,7 +118,8 @@ def _report_obligations(obligations: list[CodedReason], names: list[str], report
     def fold_columns(obligation: CodedReason) -> set[str]:
         return set(map(str.casefold, resolve_obligation_columns(obligation.parameters, names)))
 
-    present, replaced = set(map(str.casefold, names)), set[str]()
+    present = set(map(str.casefold, names))
+    replaced = set[str]()
     for obligation in obligations:
         if obligation.code in REPLACEMENTS:
             replaced |= fold_columns(obligation)
@@ -128,21 +127,21 @@ def _report_obligations(obligations: list[CodedReason], names: list[str], report
         columns = fold_columns(obligation)
         testable = present - replaced if obligation.code == WITHOUT_FLAGGED else present
         if obligation.code in REPLACEMENTS:
-            results, code, label = (
-                report.checked,
-                "masks",
-                "Its values have the form that the permit requires",
-            )
+            results = report.checked
+            code = "masks"
+            label = "Its values have the form that the permit requires"
         elif obligation.code in LIST_FILTERS:
-            results, code, label = report.not_checked, "lists", "Opt-outs and other filter lists"
+            results = report.not_checked
+            code = "lists"
+            label = "Opt-outs and other filter lists"
         elif columns and columns <= testable and "distinct" not in obligation.parameters:
-            results, code, label = report.checked, "filters", "Its rows pass the permit's filters"
+            results = report.checked
+            code = "filters"
+            label = "Its rows pass the permit's filters"
         else:
-            results, code, label = (
-                report.not_checked,
-                "other_filters",
-                "Filters on withheld columns or on people",
-            )
+            results = report.not_checked
+            code = "other_filters"
+            label = "Filters on withheld columns or on people"
         start = f"{results[code].removesuffix('.')};" if code in results else f"{label}:"
         results[code] = f"{start} {obligation.describe()}."
         if obligation.code == PSEUDONYM:

@@ -30,7 +30,8 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
 from comity.node.cli.terminal.progress import ProgressLine, show_progress
 from comity.node.messages.escaping import quote_for_shell
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
     from comity.steps.export.command import Export, ExportOptions, ExportReport
@@ -218,13 +219,17 @@ def _parse_lists(lists: list[str], id_columns: list[str]) -> list[ListImport]:
 
 
 def _require_bundle_path(bundle: Path) -> None:
-    """Fail before anything is sent if the bundle couldn't be written, or would replace a table."""
-    if (
-        bundle.is_dir()
-        or not bundle.parent.is_dir()
-        or bundle.suffix.lower() in (".csv", ".gz", ".parquet", ".duckdb")
-    ):
+    """Fail before anything is sent if the bundle couldn't be written, or would replace anything but a bundle."""
+    from comity.node.node_dir.private_files import read_file
+    from comity.protocol.exchange.bundle import decode_bundle
+
+    if not bundle.parent.is_dir() or bundle.suffix.lower() in (".csv", ".gz", ".parquet"):
         raise ConfigError("--bundle must be a file in an existing local directory, such as vendor.bundle.")
+    try:
+        if bundle.exists() and bundle.stat().st_size:
+            decode_bundle(read_file(bundle, BUNDLE_BYTES_MAX)[0])
+    except (ConfigError, DecodeError):
+        raise ConfigError(f"{bundle} exists and is not a bundle. Pass another name to --bundle.") from None
 
 
 def _report_failure(report: ExportReport, error: StepError, *, as_json: bool) -> typer.Exit:

@@ -215,7 +215,7 @@ def test_list_that_the_policy_does_not_use_stops_the_export(shop):
     assert shop.list_refusal_codes(*misspelled) == ["export_not_sendable"]
 
 
-@pytest.mark.parametrize("listed", ["7", "08"])
+@pytest.mark.parametrize("listed", ["7", "08", "7.0"])
 def test_opt_out_with_other_leading_zeros_stops_the_export_unless_that_id_exists(shop, listed):
     shop.start(FILTERED)
     Path("opt_outs.csv").write_text(f"person\n{listed}\n")
@@ -285,6 +285,9 @@ def test_approval_serves_a_rerun_with_the_same_list_and_route_only(shop):
         ("--to", "vendor.parquet.gz"),
         ("--to", "missing/vendor.csv"),
         ("--bundle", "customers.csv"),
+        ("--bundle", "../north/node.toml"),
+        ("--to", "sftp//reader:hunter2@127.0.0.1/vendor.csv"),
+        ("--to", "list.csv", "--list", "lists/opt_outs=./list.csv", "--id-column", "id"),
         ("--list", "lists/opt_outs=opt_outs.csv"),
         ("--list", "opt_outs.csv", "--id-column", "id"),
         ("--source-asset", "misspelled"),

@@ -50,19 +50,23 @@ def test_recorded_source_keeps_its_classes_but_a_copy_only_if_it_is_named(shop):
     assert shop.export(source="copy.parquet")["source_asset"] == ""
 
 
-@pytest.mark.parametrize(
-    "ids", [[f"cust-{n}" for n in range(300)], [7_919 * n for n in range(1, 301)]], ids=["text", "integer"]
-)
-def test_copy_of_a_pseudonymized_column_is_not_sent_in_clear(shop, ids):
-    shop.start('outgoing\nkeep = ["ref", "orders"]\npseudonymize = ["id"]')
-    orders = [number % 7 for number in range(300)]
-    table = pd.DataFrame({"id": ids, "ref": ids, "orders": orders})
-    shop.record(comity.Asset("accounts", file="stored.parquet"), table)
-    shop.export(source="stored.parquet")
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_duplicate_of_a_masked_column_is_refused_but_an_independent_column_is_unchanged(shop, is_recorded):
+    shop.start('outgoing\nkeep = ["shipping"]\nmask = { billing = "hidden" }')
+    billing = [f"city {number % 20}" for number in range(300)]
 
-    sent = read_sent_rows()
-    assert sent["ref"] == sent["id"] != list(map(str, ids))
-    assert sent["orders"] == list(map(str, orders))
+    def write_source(shipping):
+        table = pd.DataFrame({"billing": billing, "shipping": shipping})
+        if is_recorded:
+            shop.record(comity.Asset("accounts", file="stored.parquet"), table)
+        else:
+            table.to_parquet("stored.parquet")
+
+    write_source(billing)
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+    write_source(billing[::-1])
+    shop.export(source="stored.parquet")
+    assert read_sent_rows() == {"billing": ["hidden"] * 300, "shipping": billing[::-1]}
 
 
 def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
@@ -111,6 +115,11 @@ def test_comity_duckdb_store_is_read(shop):
 
     assert shop.export("--table", "customers", source="store.duckdb")["source_asset"] == "customers"
     assert read_sent_rows() == SENT
+
+    with duckdb.connect("store.duckdb") as connection:
+        connection.execute("create table other as select 'z' as id")
+    options = ("--table", "other", "--source-asset", "customers")
+    assert shop.list_refusal_codes(*options, source="store.duckdb") == ["content_changed"]
 
 
 def test_duckdb_view_cannot_read_the_jobs_files(shop):
