@@ -33,7 +33,7 @@ _URL: Final = re.compile(
 because it could then be the rest of a password that contains a slash.
 """
 _INVALID_PATH: Final = re.compile(r"[*?\[]|/$|^[^/]*(@[^/]*:|:.*@)|:[^/]*@")
-"""Matches a glob, a directory, a mistyped URL with a password, or an address in the style of scp, such as `user@host:a.csv`."""
+"""Matches a glob, a directory, a mistyped URL with a password, or an scp address such as `user@host:a.csv`."""
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key(_id)?$|credential|connection_string", re.IGNORECASE)
 
 
