@@ -142,7 +142,7 @@ def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
     assert "cannot be recalled" not in north.run_for_output("release", "show", "released")
     rows, page = report(study, "before", "--template", "gdpr-30")
     assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
-    assert "Rows for copies sent to other organizations: 0." in page
+    assert "Rows for copies sent to other members: 0." in page
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" not in page
 
     for _ in range(2):

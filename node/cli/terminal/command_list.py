@@ -20,7 +20,6 @@ GROUPS: Final = {
         "verify": "Verify a bundle or an audit report offline.",
         "coalition": "Create, join, change, or leave a coalition.",
         "page": "Print a login link for the node's web UI.",
-        "pool": "Run a query at all sites and pool the results.",
     },
     "Run pipelines": {
         "dbt": "Run dbt with your policy enforced.",
@@ -41,6 +40,7 @@ GROUPS: Final = {
     },
     "Work with partners": {
         "share": "Share a table with partners through your node.",
+        "pool": "Run a query at all sites and pool the results.",
         "offer": "Make a table available for partners' pooled queries.",
         "release": "Allow a partner to receive a copy of an asset.",
         "owner-policy": "Configure how you consent to the use of your data.",

@@ -69,6 +69,7 @@ NEVER_SOUND = {
         "evidence",
         "checks",
         "deletions",
+        "deliveries",
         "discards",
         "keys",
         "policy-trials/decisions",
@@ -147,7 +148,7 @@ async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
     """Something for every route to find: the values of its path's parameters."""
     await publish_automation_credential(house)
     made = await submit_step(house, build_step_request("plain/a", run="run-1"))
-    await materialize_output(house, made, b"the bytes")
+    version = await materialize_output(house, made, b"the bytes")
     refused = await submit_step(house, build_step_request("forbidden/a", run="run-2"))
     read = await house.call_api(lambda client: client.get_status(), "reader")
     key = house.home.path.parent / "agent.pem"
@@ -162,7 +163,7 @@ async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
         "decision": [made.permit, refused.intent],
         "named": ids,
         "version": ids,
-        "record": [*ids, read["coalition"]],
+        "record": [*ids, read["coalition"], version.actuation],
         "beginning": [made.intent[:8]],
         "name": [asset, made.permit, "agent/a1"],
         "key": [load_public_key(key.with_name("agent.pub.json")).value.hex()],
