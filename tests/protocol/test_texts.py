@@ -28,6 +28,8 @@ LONG = {
     "ProblemFrame.detail",
     "SqlStatement.text",
 }
+# A destination can be long. The node rejects unprintable ones, and reports escape them.
+LONG |= {"Delivery.destination"}
 # Pooled queries have SQL, and names and values as the tables have them. They are escaped where they are shown.
 LONG |= {
     "PooledQuery.sql",

@@ -50,6 +50,7 @@ _FROM_HELP: Final = (
 )
 _TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3://, gs://, az://, or sftp:// URL."
 _BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
+_WAIT_HELP: Final = "Maximum time to wait for an approval or a quorum."
 _LIST_HELP: Final = (
     "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
     " Can be repeated."
@@ -102,12 +103,7 @@ def export(
     purpose: Annotated[
         str, declare_option("NAME", "Purpose of the export. Defaults to the node's setting.")
     ] = "",
-    wait: Annotated[
-        int,
-        declare_number_option(
-            0, 3_600, "Maximum time to wait for an approval or a quorum.", metavar="SECONDS"
-        ),
-    ] = 0,
+    wait: Annotated[int, declare_number_option(0, 3_600, _WAIT_HELP, metavar="SECONDS")] = 0,
     credential: RunCredentialOption = "",
     ticket: TicketOption = None,
 ) -> None:
@@ -127,6 +123,7 @@ def export(
     home = find_step_node_directory(at.home)
     if credential and home is not None:
         credential = at.load_signing_context().resolve_record_id(credential, "credential")
+    separator = separator.replace("\\t", "\t")
     options = ExportOptions(
         asset=asset,
         source=source,
@@ -135,13 +132,7 @@ def export(
         lists=_parse_lists(lists or [], id_column or []),
         source_asset=source_asset,
         is_unrecorded=unrecorded,
-        csv=CsvSettings(
-            separator=separator.replace("\\t", "\t"),
-            encoding=encoding,
-            decimal=decimal,
-            header=header,
-            units=units,
-        ),
+        csv=CsvSettings(separator=separator, encoding=encoding, decimal=decimal, header=header, units=units),
         purpose=purpose,
         wait_s=float(wait),
         home=home,

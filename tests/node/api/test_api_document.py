@@ -6,6 +6,7 @@ seed produces the same requests.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 from dataclasses import dataclass, field
@@ -33,6 +34,7 @@ from api_calls import build_step_request, materialize_output, publish_automation
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import create_key, load_public_key
 from comity.node.node_dir.node_directory import ROLES
+from comity.protocol.exchange.sidecar import decode_sidecar
 from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
 from memory_coalition import NORTH
 from unix_session import create_unix_session
@@ -148,7 +150,7 @@ async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
     """Something for every route to find: the values of its path's parameters."""
     await publish_automation_credential(house)
     made = await submit_step(house, build_step_request("plain/a", run="run-1"))
-    version = await materialize_output(house, made, b"the bytes")
+    sidecar = await materialize_output(house, made, b"the bytes")
     refused = await submit_step(house, build_step_request("forbidden/a", run="run-2"))
     read = await house.call_api(lambda client: client.get_status(), "reader")
     key = house.home.path.parent / "agent.pem"
@@ -163,7 +165,7 @@ async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
         "decision": [made.permit, refused.intent],
         "named": ids,
         "version": ids,
-        "record": [*ids, read["coalition"], version.actuation],
+        "record": [*ids, read["coalition"], decode_sidecar(base64.b64decode(sidecar)).actuation.hex()],
         "beginning": [made.intent[:8]],
         "name": [asset, made.permit, "agent/a1"],
         "key": [load_public_key(key.with_name("agent.pub.json")).value.hex()],

@@ -110,6 +110,7 @@ def test_postgresql_types_can_be_queried_unless_their_fields_are_opaque(tmp_path
         casts.append(f"$q${literal}$q$::{kind} as c{number}")
     warehouse = create_warehouse("postgresql")
     warehouse.run(
+        "drop extension if exists hstore cascade",
         "create extension hstore schema {s}",
         "create type {s}.mood as enum ('glad')",
         "create type {s}.person as (email text)",

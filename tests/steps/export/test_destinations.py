@@ -42,13 +42,15 @@ LARGE_BYTES = PART_BYTES + 2 * CHUNK_BYTES
 UNCHANGED = {"vendor.csv": PREVIOUS}
 KINDS = [pytest.param("local", marks=pytest.mark.quick), "s3", "sftp"]
 KILLED_UPLOAD = """
-import hashlib, io, os, sys
+import hashlib, io, os, signal, sys
 from comity.steps.export.destinations import FileUrl, upload_file
 
 def kill_at_the_end(size):
     if size == len(data):
         os.kill(os.getpid(), int(sys.argv[3]))
 
+# An earlier test may have left the signal ignored, which a child inherits.
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
 data = bytes(int(sys.argv[2]))
 upload_file(io.BytesIO(data), hashlib.sha256(data).hexdigest(), FileUrl.parse(sys.argv[1]), kill_at_the_end)
 """
