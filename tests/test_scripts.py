@@ -295,3 +295,21 @@ def test_compare_manual_reports_changed_passages_but_not_moved_ones(tmp_path: Pa
     assert (gone["page"], gone["text"]) == ("README.md", "Wait 5 seconds.")
     assert gone["closest"] == {"page": "README.md", "text": "Wait 6 seconds."}
     assert compare("no-such-revision").returncode == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "finding"),
+    [
+        ("export const size = old(1);", ""),
+        ("export const size  = old(1);", "format"),
+        ("export const isOne = old(1) == 1;", "noDoubleEquals"),
+        ("export const size = (value) => old(value);", "TS7006"),
+    ],
+)
+def test_javascript_checks_apply_only_to_modules_that_opt_in(tmp_path: Path, code: str, finding: str) -> None:
+    (tmp_path / "old.js").write_text("export function old(value)  { return value == 1 ? value : missing }\n")
+    (tmp_path / "new.js").write_text(f'// @ts-check\nimport {{ old }} from "./old.js";\n\n{code}\n')
+    done = subprocess.run([ROOT / "scripts/check-js", tmp_path], capture_output=True, text=True, check=False)
+    assert done.returncode == bool(finding), done.stdout + done.stderr
+    assert finding in done.stdout + done.stderr
