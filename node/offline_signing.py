@@ -15,7 +15,8 @@ from comity.node.clock import SystemClock
 from comity.node.coalition.asset_coverage import load_coverage
 from comity.node.core.control_records import write_control_record
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.audit_mode_signing import explain_signing_blocker, sync_audit_mode
+from comity.node.core.signing_status import explain_signing_blocker
+from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.maintenance.pruning_plan import PruningPlan, execute_pruning_plan
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import NodeDirectoryContents, open_core, open_cores, read_node_directory

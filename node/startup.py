@@ -35,6 +35,7 @@ from comity.node.core.lost_records import MARGIN_S, determine_loss_start_time
 from comity.node.core.node_state import NodeState
 from comity.node.core.own_log import NodeLog
 from comity.node.intents.execution import sealing_keys, vouchers
+from comity.node.intents.execution.recipient_observations import apply_signed_removals
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_revert import is_key_stopped_by_revert, record_revert_as_restore
 from comity.node.maintenance.proposal_files import resume_proposals
@@ -398,7 +399,7 @@ def build_core(
     attach_restore_history(core.restore_state, directory.home)
     core.covered_assets_tracker = CoverageFileUpdater(directory.home)
     core.home = directory.home.path
-    core.set_shares(read_shares(directory.home).values())
+    core.set_shares(apply_signed_removals(core, read_shares(directory.home).values()))
     core.partner_shares = read_partner_shares(directory.home)
     return core
 

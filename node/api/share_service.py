@@ -27,6 +27,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import LANE
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.intents.execution import fetches, shares
+from comity.node.intents.execution.recipient_observations import sign_unrecorded_changes
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, read_range
@@ -150,6 +151,8 @@ class ShareService:
             await trio.sleep(POLL_INTERVAL_S)
 
     async def _reconcile_all_assets(self, service: CoalitionService) -> None:
+        for other in service.list_all_services():
+            await other.call(sign_unrecorded_changes, other.core)
         await self.remove_unshared_files(service)
         has_shares = any(other.core.shares for other in service.list_all_services())
         if has_shares:

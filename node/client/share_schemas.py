@@ -45,6 +45,8 @@ class ShareRequest:
     to: list[str] = field(default_factory=list[str])
     """The recipients. If empty, all current members or, with `stop`, all recipients."""
     stop: bool = False
+    may_widen: bool = True
+    """If false, the node refuses with `share_would_widen` instead of widening an existing share to all members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,17 @@ class PartitionShareRequest:
     asset: str
     partitions: list[str]
     stop: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientChangeEntry:
+    """A signed change to a member's access to a shared asset."""
+
+    at: int
+    change: str
+    """`added` or `removed`. If the node found the member to be a recipient, or not to be one, without a record of the
+    change, the value is `found_present` or `found_absent`, and `at` is the time at which the node noticed."""
+    to: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +83,8 @@ class ShareRecipient:
     fetched_at: int = 0
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about the version of Comity that the member runs."""
+    granted: list[RecipientChangeEntry] | None = None
+    """The changes to the member's access, oldest first. Null if its access predates such records."""
 
 
 @dataclass(frozen=True, slots=True)

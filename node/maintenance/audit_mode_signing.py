@@ -19,9 +19,9 @@ import structlog
 
 from comity.node.client.audit_mode_file import AuditModePatterns, read_audit_mode_patterns
 from comity.node.clock import DAY_S
-from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.control_records import iter_control_records, list_control_records, write_control_record
 from comity.node.core.core import CoalitionCore
+from comity.node.core.signing_status import explain_signing_blocker
 from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
 from comity.node.node_dir.node_directory import NodeDirectory, read_governed_file
 from comity.node.node_dir.outage_files import invalidate_on_error
@@ -65,17 +65,6 @@ class SignedAuditMode:
         except ConfigError as exc:
             log.warning("observed_unreadable", detail=str(exc))
             return AuditModePatterns()
-
-
-def explain_signing_blocker(core: CoalitionCore) -> str:
-    """Explain why the node can't sign a record of a change to enforcement, such as turning on audit mode.
-
-    Return an empty string if the node can sign.
-    """
-    if core.is_disk_reverted:
-        return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.key_renewal_command}`)"
-    is_certified = core.log.origin and core.clock.now() < (get_certificate_expiry(core) or 0)
-    return "" if is_certified else f"its key has no valid certificate in coalition {core.name}"
 
 
 def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:

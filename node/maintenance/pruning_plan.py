@@ -37,6 +37,7 @@ from comity.node.store.rows import get_record_log
 from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT, get_int_parameter
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord, Observation
+from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
 from comity.protocol.errors import ConfigError
@@ -235,13 +236,13 @@ def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
     The record is retained if it is any of the following:
 
     - A record that a version was copied to a partner, or that such a copy was declined.
-    - A record that an export was delivered.
+    - A record that an export was delivered, or that a share's recipients changed.
     - A record that someone viewed a version.
     - An unexpired code review or authorship record.
     """
     record = try_decode_record(observation, Observation)
     return record is not None and (
-        record.body.claim in (RELEASED_TO, COPY_DECLINED, DELIVERY_CLAIM, PREVIEW_CLAIM)
+        record.body.claim in (RELEASED_TO, COPY_DECLINED, DELIVERY_CLAIM, PREVIEW_CLAIM, RECIPIENT_CLAIM)
         or (record.body.claim in OUTCOMES and now < record.body.not_after)
     )
 

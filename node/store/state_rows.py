@@ -302,6 +302,17 @@ class DeliveryRow(TableRow, frozen=True):
     details: bytes
 
 
+class RecipientChangeRow(TableRow, frozen=True):
+    """An encoded `RecipientChange`, with the log position, time, and ID of the observation that has its digest."""
+
+    table = "recipient_changes"
+    asset: str
+    position: int
+    at: int
+    record: bytes
+    details: bytes
+
+
 class SubtreeRootRow(TableRow, frozen=True):
     """The cached Merkle root of the `count` log leaves that start at position `first`.
 

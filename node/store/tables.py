@@ -225,7 +225,9 @@ CREATE TABLE stopped_steps (slot BIGINT, kind BLOB, entry BLOB, PRIMARY KEY (slo
     13: """
 CREATE TABLE model_lineage (asset VARCHAR PRIMARY KEY, at BIGINT, lineage BLOB);
 CREATE TABLE descriptions (asset VARCHAR PRIMARY KEY, at BIGINT, description BLOB);
-CREATE TABLE deliveries (version BLOB PRIMARY KEY, record BLOB, details BLOB)""",
+CREATE TABLE deliveries (version BLOB PRIMARY KEY, record BLOB, details BLOB);
+CREATE TABLE recipient_changes (
+    asset VARCHAR, position BIGINT, at BIGINT, record BLOB UNIQUE, details BLOB, PRIMARY KEY (asset, position))""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -39,6 +39,7 @@ from comity.node.derived_state.file_checks import (
 )
 from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.results import VersionRecord, is_copied
+from comity.node.derived_state.share_grants import list_recipient_changes
 from comity.node.derived_state.shares import (
     RETURN_TABLE_HINT,
     build_missing_file_cause,
@@ -89,6 +90,7 @@ def get_share_state(
                 *_iter_relay_blockers(member, connections),
             ],
             warnings=list(_check_recipient_software(core, member, share)),
+            granted=list_recipient_changes(core, asset, member),
         )
         for member in share.to
     ]

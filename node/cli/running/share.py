@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import require_confirmation
 from comity.node.cli.terminal.formatting import format_time_to_minute
 from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
 from comity.node.cli.terminal.output import show_lines
@@ -18,7 +21,12 @@ from comity.protocol.serialization.name_escaping import AssetName, unescape_asse
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.share_schemas import PartitionShareRequest, ShareRecipient, ShareState
+    from comity.node.client.share_schemas import (
+        PartitionShareRequest,
+        ShareRecipient,
+        ShareRequest,
+        ShareState,
+    )
     from comity.node.node_dir.node_directory import NodeDirectory
 
 app = create_command_group()
@@ -65,6 +73,9 @@ def share(
         declare_flag("--stop", "Stop sharing immediately. With --to, stop sharing only with those partners."),
     ] = False,
     partition: PartitionsOption = None,
+    yes: Annotated[
+        bool, declare_flag("--yes", "Widen a share to all members without prompting for confirmation.")
+    ] = False,
 ) -> None:
     """Share an asset with partners through your node, or list shares and what partners have fetched.
 
@@ -77,9 +88,9 @@ def share(
 
     If you choose specific recipients with --to, they need your consent before they send the data, or anything
     derived from it, to other members. The recipients' own nodes enforce this restriction. To lift it, share
-    the asset again without --to.
+    the asset again without --to. In a terminal, this asks for confirmation.
 
-    The node must be running.
+    The node signs each change of recipients in its log. It must be running.
     """
     from comity.node.client import NodeClient, share_client
     from comity.node.client.share_schemas import PartitionShareRequest, ShareRequest
@@ -95,7 +106,8 @@ def share(
     if partition:
         states = _update_partitions(client, PartitionShareRequest(asset, partition, stop))
     elif asset:
-        states = share_client.update_share(client, ShareRequest(asset, to or [], stop))
+        may_widen = yes or at.as_json or not _is_terminal()
+        states = _update_share(client, ShareRequest(asset, to or [], stop, may_widen))
     else:
         states = share_client.list_shares(client)
     lines = [line for state in states for line in ("", *_format_share(state))][1:]
@@ -105,6 +117,22 @@ def share(
     empty_message = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
     incoming = [] if asset else list(_format_incoming(at.load_signing_context().home))
     show_lines(msgspec.to_builtins(states), at.as_json, *lines or empty_message, *incoming)
+
+
+def _is_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def _update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
+    from comity.node.client import NodeError, share_client
+
+    try:
+        return share_client.update_share(client, request)
+    except NodeError as exc:
+        if exc.code != "share_would_widen":
+            raise
+        require_confirmation(f"{exc.message} Continue?")
+    return share_client.update_share(client, replace(request, may_widen=True))
 
 
 def _update_partitions(client: NodeClient, request: PartitionShareRequest) -> list[ShareState]:
@@ -205,6 +233,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
     yield from (f"  Missing: {message}" for message in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."
+        yield f"    {_format_grant(recipient)}"
         yield from (f"    Missing: {_add_coalition_option(message, state)}" for message in recipient.missing)
         yield from (f"    Warning: {warning}" for warning in recipient.warnings)
 
@@ -242,6 +271,14 @@ def _format_exported_columns(state: ShareState) -> Iterator[str]:
         "This export has no `keep` allowlist. To add one, run `comity policy review --coalition"
         f" {quote_for_shell(state.coalition)}`."
     )
+
+
+def _format_grant(recipient: ShareRecipient) -> str:
+    if not recipient.granted:
+        return "This share predates the records of who was given access."
+    if recipient.granted[-1].change != "added":
+        return "No record shows when access was given."
+    return f"Access was given at {format_time_to_minute(recipient.granted[-1].at)}."
 
 
 def _format_last_fetch(recipient: ShareRecipient) -> str:

@@ -9,6 +9,7 @@ Spec: docs/spec/sharing.md.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -60,6 +61,10 @@ from comity.node.derived_state.versions import (
     list_records_across_coalitions,
 )
 from comity.node.intents.execution.copies import authorize_copy
+from comity.node.intents.execution.recipient_observations import (
+    sign_recipient_changes,
+    sign_unrecorded_changes,
+)
 from comity.node.intents.execution.reported_refusals import (
     clear_blocked_recipients,
     remember_blocked_recipient,
@@ -71,7 +76,7 @@ from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, Up
 from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ConfigError, StoreError
 from comity.protocol.exchange.partitioning import KEY_SEPARATOR, Partitioning
 from comity.protocol.limits import INT_MAX, PARTITIONING_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
@@ -86,14 +91,14 @@ _CHECK_FAILED: Final = "observation_failed"
 
 
 def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest) -> None:
-    """Add or remove the recipients of a share.
+    """Add or remove the recipients of a share, after signing the change in the node's log.
 
     The change also applies to transfers in progress, starting with their next byte range.
 
     Raises:
         `RequestRefusedError`: `form_invalid` if a recipient is not a partner or the asset can't be shared in this
-            coalition, `not_found` if there is no matching share to stop, or `shares_full` if the shares file can't be
-            written.
+            coalition, `not_found` if there is no matching share to stop, `share_would_widen`, `share_not_signed`, or
+            `shares_full` if the shares file can't be written.
     """
     asset = resolve_asset_id(core, request.asset)
     existing = core.shares.get(asset)
@@ -119,10 +124,31 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
                 share = replace(
                     share, stopped_partitions=earlier.stopped_partitions | share.stopped_partitions
                 )
+    changed = recipients.symmetric_difference(existing.to if existing is not None else ())
+    is_widened = not (request.to or request.stop) and (share.is_restricted or (existing and changed))
+    if is_widened and not request.may_widen:
+        raise _build_widening_error(core, share)
     if request.to or not request.stop:
         share = replace(share, is_restricted=bool(request.to))
-    # Stopping a share must take effect even if the disk is full.
-    save_share(core, home, share, apply_before_saving=request.stop)
+    with suppress(StoreError):
+        sign_unrecorded_changes(core)
+    pairs = ((asset, member) for member in changed)
+    sign_recipient_changes(core, "removed" if request.stop else "added", pairs, is_for_all=not request.to)
+    try:
+        # Stopping a share must take effect even if the disk is full.
+        save_share(core, home, share, apply_before_saving=request.stop)
+    except RequestRefusedError:
+        sign_unrecorded_changes(core)
+        raise
+
+
+def _build_widening_error(core: CoalitionCore, share: Share) -> RequestRefusedError:
+    text = (
+        f"This would share {format_local_asset_name(core, share.asset)} with all members of {core.name}:"
+        f" {', '.join(share.to)}. They could fetch any versions that the node already stores, and the share"
+        " would not restrict onward sharing."
+    )
+    return RequestRefusedError("share_would_widen", text)
 
 
 def save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply_before_saving: bool) -> None:
