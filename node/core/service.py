@@ -130,6 +130,7 @@ class CoalitionService:
         """The peers whose certificate has expired, each with its expiry time. They may exchange only governance
         records.
         """
+        self._connected_at: dict[PeerName, int] = {}
         self.former_peers: frozenset[PeerName] = frozenset()
         """The nodes of organizations that have left the coalition. They receive only epochs, and nothing is pulled from
         them.
@@ -334,6 +335,13 @@ class CoalitionService:
     def get_connected_members(self) -> frozenset[str]:
         """Return the members that have at least one connected node."""
         return frozenset(get_member_id(name) for name in self.get_connected_nodes())
+
+    def get_members_connected_before(self, time: int) -> frozenset[str]:
+        """Return the members that have a node whose current connection began at or before `time`."""
+        nodes = self.get_connected_nodes()
+        return frozenset(
+            get_member_id(name) for name in nodes if self._connected_at.get(name, time + 1) <= time
+        )
 
     def get_connected_nodes(self) -> frozenset[PeerName]:
         """Return the connected nodes that belong to current members and have a valid certificate."""
@@ -557,6 +565,7 @@ class CoalitionService:
                 async for event in events:
                     log.info("peer_up" if event.up else "peer_down", peer=event.peer)
                     if event.up:
+                        self._connected_at[event.peer] = self.core.clock.now()
                         disconnected[event.peer] = trio.Event()
                         self._start_task(self._sync_with_peer, event.peer, disconnected[event.peer])
                     elif event.peer in disconnected:
