@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import dagster as dg
 from dagster._core.definitions.selector import JobSubsetSelector
+from dagster._core.errors import DagsterCodeLocationLoadError, DagsterUserCodeUnreachableError
 from dagster._core.events import EngineEventData, JobFailureData, RunFailureReason
 from dagster._core.instance.config import is_dagster_home_set
 from dagster._core.launcher.base import (
@@ -68,6 +69,8 @@ _BACKUP_TAGS: Final[Mapping[str, str]] = {
 """For each retry tag, the tag in which a refused run saves the previous value. The saved value is empty if the tag was
 not set.
 """
+CODE_SERVER_ERRORS: Final = (DagsterUserCodeUnreachableError, DagsterCodeLocationLoadError)
+"""The launch errors after which Dagster's queue retries a run, up to `max_user_code_failure_retries` times."""
 _REFUSAL_ERROR_NAME: Final = "GovernanceRefusal"
 _TAG_LIMITS: Final = "tag_concurrency_limits"
 _FINISHED_STATUSES: Final = (
@@ -295,6 +298,11 @@ def get_last_event_time(instance: dg.DagsterInstance, run: dg.DagsterRun) -> flo
     """
     newest = instance.get_records_for_run(run.run_id, limit=1, ascending=False).records
     return newest[0].event_log_entry.timestamp if newest else 0.0
+
+
+def get_queue_config(instance: dg.DagsterInstance) -> RunQueueConfig:
+    """Return the settings of an instance's queued run coordinator, without making it poll the held runs."""
+    return dg.QueuedRunCoordinator.get_run_queue_config(cast("Any", instance.run_coordinator))
 
 
 def with_queue_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:

@@ -72,6 +72,14 @@ class PlannedStep:
         """
         return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.is_indivisible, purpose)
 
+    def to_unsubmitted_step(self) -> LaunchStepSpec:
+        """Describe just enough of this step to find its coalitions, with one partition of each asset."""
+        outputs = {
+            spec.asset: OutputSpec(spec.asset, spec.partition, reads=spec.reads) for spec in self.outputs
+        }
+        inputs = {spec.asset: InputSpec(spec.asset, spec.partition) for spec in self.inputs}
+        return LaunchStepSpec(self.name, list(outputs.values()), list(inputs.values()))
+
     def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
         """Convert this step to a `LaunchStepSpec` that a dry run can evaluate before the step's inputs exist.
 

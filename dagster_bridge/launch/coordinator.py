@@ -213,6 +213,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
             fail_run_without_retry(self._instance, run, message)
             launcher.notify_run_ended(run.run_id)
+        elif run.tags.get(REASON_TAG) == "code_server_unreachable":
+            delay_s = super().get_run_queue_config().user_code_failure_retry_delay
+            if now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay_s:
+                self._update_run_tags(run, build_released_tags())
         elif run_status is None:
             return
         elif run_status.ticket and run_status.ticket != read_ticket_from_tags(run.tags):

@@ -136,7 +136,7 @@ def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
     A step whose inputs all come from outside the run gets a real decision. A step that reads another step's output gets
     only a prediction, from a dry run.
 
-    - If any real decision is still pending, the run is paused in the queue.
+    - If any real decision is still pending, or a later step's coalition has no quorum, the run is paused in the queue.
     - If an output is refused, or is predicted to be refused, it is excluded along with everything downstream of it.
     - A predicted deferral doesn't pause the run, because the results of earlier steps may resolve it.
     - A permitted step may have some outputs that still await a requirement, such as an approval. Those outputs are set
@@ -146,8 +146,10 @@ def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
     later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, response.later, strict=True)}
     replies: dict[str, StepResponse | ExplainResponse] = {**later, **now}
     steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.steps if unit.name in replies)
-    if any(reply.outcome in UNDECIDED_OUTCOMES for reply in now.values()):
-        return RunDecision("hold", steps, duplicate_run_id=response.held_already)
+    if response.missing_quorums or any(reply.outcome in UNDECIDED_OUTCOMES for reply in now.values()):
+        return RunDecision(
+            "hold", steps, causes=tuple(response.missing_quorums), duplicate_run_id=response.held_already
+        )
     all_slots = {slot for unit in facts.steps for slot in unit.output_partitions}
     permitted: set[AssetPartitionKey] = set()
     waiting: set[AssetPartitionKey] = set()

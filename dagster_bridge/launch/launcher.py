@@ -21,6 +21,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.failures import OUTCOME
 from comity.dagster_bridge.introspection.gate_facts import ConflictingGatesError, GateFacts, read_gate_facts
 from comity.dagster_bridge.introspection.instance import (
+    CODE_SERVER_ERRORS,
     ConfigurableClass,
     ConfigurableClassData,
     LaunchRunContext,
@@ -28,6 +29,7 @@ from comity.dagster_bridge.introspection.instance import (
     build_inner_launcher,
     build_restore_retry_tags,
     fail_run_without_retry,
+    get_queue_config,
     list_in_progress_run_ids,
     load_graph_and_metadata,
     log_run_event,
@@ -59,6 +61,7 @@ from comity.dagster_bridge.launch.inner_launchers import DelegatingRunLauncher, 
 from comity.dagster_bridge.launch.narrowing import create_replacement_runs, split_into_run_parts
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
+    CODE_SERVER_RETRIES_TAG,
     HELD_SINCE_TAG,
     HOLD_TAG,
     LAUNCH_TAG,
@@ -304,6 +307,34 @@ class GovernedRunLauncher(DelegatingRunLauncher, ConfigurableClass):
 
     def launch_run(self, context: LaunchRunContext) -> None:
         """Request the node's decision on a run, then launch it, hold it, fail it, or launch its permitted part."""
+        try:
+            self._decide_and_launch(context)
+        except CODE_SERVER_ERRORS:
+            if not self._hold_for_code_server(context.dagster_run.run_id):
+                raise
+
+    def _hold_for_code_server(self, run_id: str) -> bool:
+        """Hold a previously held run again if it has retries left for an unreachable code server.
+
+        Dagster would count each earlier hold as one of those retries, so Comity counts them instead.
+        """
+        run = self._instance.get_run_by_id(run_id)
+        if run is None or run.status != dg.DagsterRunStatus.STARTING:
+            return False
+        if HOLD_TAG not in run.tags or not self._can_hold_runs():
+            return False
+        # Dagster copies tags to a re-execution, so the count is valid only with its run's ID.
+        count = run.tags.get(CODE_SERVER_RETRIES_TAG, "").removeprefix(f"{run_id} ")
+        retries = int(count) if count.isdecimal() else 0
+        if retries >= get_queue_config(self._instance).max_user_code_failure_retries:
+            return False
+        self._instance.add_run_tags(run_id, {CODE_SERVER_RETRIES_TAG: f"{run_id} {retries + 1}"})
+        self._put_run_on_hold(
+            run, build_hold_decision("code_server_unreachable", "the run's code server is unreachable")
+        )
+        return True
+
+    def _decide_and_launch(self, context: LaunchRunContext) -> None:
         run = context.dagster_run
         instance = self._instance
         launch_marker = f"{DECIDING} {secrets.token_hex(8)}"
@@ -384,12 +415,26 @@ class GovernedRunLauncher(DelegatingRunLauncher, ConfigurableClass):
             )
             return build_refusal_decision("definitions_not_governed", message)
         if gate.asks_at_step or not facts.ready_steps:
-            return PROCEED
+            return self._check_quorums(run, gate, facts)
         try:
             request = _build_launch_request(self._instance, run, gate, facts, can_hold=self._can_hold_runs())
         except ConfigError as exc:
             return build_refusal_decision("facts_invalid", str(exc))
         return replace(self._request_decision(request, facts), facts=facts)
+
+    def _check_quorums(self, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts) -> RunDecision:
+        """Hold a run whose steps all request their own permits, if the node reports that a quorum is missing."""
+        if not self._can_hold_runs():
+            return PROCEED
+        with contextlib.suppress(ConfigError, NodeError):
+            request = _build_launch_request(self._instance, run, gate, facts, can_hold=True)
+            steps = [unit.to_unsubmitted_step() for unit in facts.steps]
+            response = self.get_client().submit_launch(
+                replace(request, steps=[], later=[], unsubmitted=steps)
+            )
+            if causes := tuple(response.missing_quorums):
+                return RunDecision("hold", causes=causes, duplicate_run_id=response.held_already)
+        return PROCEED
 
     def _request_decision(self, request: LaunchRequest, facts: LaunchFacts) -> RunDecision:
         try:
@@ -575,6 +620,7 @@ def _build_launch_request(
         preview or gate.credential, read_ticket_from_tags(run.tags)
     )
     purposes = PurposeResolver(gate.purpose, gate.purposes)
+    ready = {unit.name for unit in facts.ready_steps}
     return LaunchRequest(
         orchestrator="dagster",
         run=run.run_id,
@@ -600,6 +646,7 @@ def _build_launch_request(
         holds=can_hold,
         wait_s=DECISION_WAIT_S,
         sources=gate.sources.select_assets(sorted(facts.output_assets)),
+        unsubmitted=[unit.to_unsubmitted_step() for unit in facts.steps if unit.name not in ready],
     )
 
 

@@ -5,7 +5,9 @@ Dagster uses these routes to request decisions on a run, to poll a held run's st
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import islice
+from typing import Final
 
 import trio
 from starlette.responses import Response
@@ -19,16 +21,22 @@ from comity.node.client.launch_schemas import (
     HeldRunStatus,
     LaunchRequest,
     LaunchResponse,
+    LaunchStepSpec,
     RunStatusRequest,
 )
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.step_schemas import StepResponse
+from comity.node.client.step_schemas import CodedReason, StepResponse
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES
 from comity.node.intents.execution.stop_list import note_refused_steps
 from comity.node.intents.runs import held_run_updates, launches
+from comity.protocol.limits import START_MARGIN_S
+
+PARTNER_STARTUP_S: Final = START_MARGIN_S + 1
+"""How long a partner must have been connected before a held run is released. A restarted node doesn't vote sooner."""
 
 routes = create_role_routes("bridge")
 
@@ -62,13 +70,16 @@ async def request_launch_decisions(at: NodeContextParam, body: LaunchRequest) ->
     )
     pairs = list(zip(body.steps, decided, strict=True))
     await service.call(launches.record_recurring_refusals, core, body, pairs, defaults, repeats)
+    waiting = await _find_step_without_quorum(at, body, decided)
+    pairs += waiting
     held_already = await service.call(held_run_updates.update_held_run, core, body, pairs, at.workload_name)
     reachable = service.get_reachable_members()
     later = [
         await service.call(launches.explain_launched_step, core, body, unit, defaults, reachable)
         for unit in body.later
     ]
-    launch = LaunchResponse(decided, later, held_already)
+    missing_quorums = [cause for _, response in waiting for cause in response.causes]
+    launch = LaunchResponse(decided, later, held_already, missing_quorums)
     await service.call(note_refused_steps, core, body, launch)
     return build_json_response(launch)
 
@@ -80,7 +91,10 @@ async def get_run_statuses(at: NodeContextParam, body: RunStatusRequest) -> Resp
         raise RequestRefusedError(
             "form_invalid", f"The request field `runs` can have at most {RUNS_PER_REQUEST_MAX} entries.", 422
         )
-    return build_json_response([await at.service.call(_get_run_status, at, run) for run in body.runs])
+    without_quorum = {core.name for core in _find_coalitions_without_quorum(at.service, is_held=True)}
+    return build_json_response(
+        [await at.service.call(_get_run_status, at, run, without_quorum) for run in body.runs]
+    )
 
 
 @routes.get("/launches/held", list[str])
@@ -96,14 +110,55 @@ async def abandon_held_run(at: NodeContextParam, body: AbandonRunRequest) -> Res
     return await at.call_and_respond(held_run_updates.cancel_held_run, at.core, body.run)
 
 
-def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:
+def _find_coalitions_without_quorum(
+    service: CoalitionService, *, is_held: bool
+) -> dict[CoalitionCore, CodedReason]:
+    """Map each of the node's coalitions that has too few connected members to a cause that says so."""
+    causes: dict[CoalitionCore, CodedReason] = {}
+    for other in service.list_all_services():
+        core, epoch = other.core, other.core.record_set.epoch
+        connected = other.get_connected_members()
+        if is_held:
+            connected = other.get_members_connected_before(core.clock.now() - PARTNER_STARTUP_S)
+        votes = len((connected | {core.identity.member}) & epoch.members.keys())
+        if votes < epoch.quorum:
+            message = (
+                f"a quorum in {core.name} ({votes} of the {epoch.quorum} required members can be reached)"
+            )
+            causes[core] = CodedReason(
+                "no_quorum", {"votes": votes, "quorum": epoch.quorum, "coalition": core.name}, message=message
+            )
+    return causes
+
+
+async def _find_step_without_quorum(
+    at: RequestContext, request: LaunchRequest, decided: list[StepResponse]
+) -> list[tuple[LaunchStepSpec, StepResponse]]:
+    """Return the first unsubmitted step that needs a coalition without a quorum, if any, with a response to hold it.
+
+    A run with a refused step isn't held, because it won't start. Any runs that replace it are checked separately.
+    """
+    held_run = await at.service.call(held_run_lookup.find_held_run, at.core, request.run)
+    is_held = held_run is not None and any(step.outcome == "held" for step in held_run.steps)
+    without_quorum = _find_coalitions_without_quorum(at.service, is_held=is_held)
+    if not without_quorum or not request.holds or any(step.outcome == "refuse" for step in decided):
+        return []
+    for unit in request.unsubmitted:
+        step = launches.build_step_request(request, unit)
+        causes = await at.service.call(launches.list_missing_quorums, at.core, step, without_quorum)
+        if causes and await at.service.call(at.is_in_scope, step):
+            return [(unit, StepResponse(intent="", outcome="held", causes=causes))]
+    return []
+
+
+def _get_run_status(at: RequestContext, run: str, without_quorum: Collection[str]) -> HeldRunStatus:
     """Return the status of a Dagster run that the launch gate is holding in the queue.
 
     The status is `unknown` if the caller may not access the run.
     """
     if not at.is_in_scope(AbandonRunRequest(run)):
         return HeldRunStatus(run, "unknown")
-    return launches.get_run_status(at.core, run)
+    return launches.get_run_status(at.core, run, without_quorum)
 
 
 def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:

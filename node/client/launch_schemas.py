@@ -13,6 +13,7 @@ from typing import Final, Literal
 
 from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.step_schemas import (
+    CodedReason,
     InputSpec,
     OutputSpec,
     SourceManifest,
@@ -82,6 +83,8 @@ class LaunchRequest:
     """
     wait_s: float = 0.0
     sources: SourceManifest | None = None
+    unsubmitted: list[LaunchStepSpec] = field(default_factory=list[LaunchStepSpec])
+    """Every step that isn't in `steps`. The run is held if one of them needs a coalition that has no quorum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +92,13 @@ class LaunchResponse:
     """The status of a run's `steps` and `later` steps, in the same order as in the request.
 
     `held_already` is another run that is waiting for the same work. It is set only for a recurring run, which must then
-    not be held too.
+    not be held too. `missing_quorums` is set if the run must be held for one of its `unsubmitted` steps.
     """
 
     steps: list[StepResponse]
     later: list[ExplainResponse] = field(default_factory=list[ExplainResponse])
     held_already: str = ""
+    missing_quorums: list[CodedReason] = field(default_factory=list[CodedReason])
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +109,7 @@ class HeldRunStatus:
 
     - `waits`: a decision is pending.
     - `decided`: all decisions have been made.
-    - `ready`: a missing input is now available, or an input has a newer version. Submit the run again.
+    - `ready`: a missing input or quorum is now available, or an input has a newer version. Submit the run again.
     - `withdrawn`: an intent that the run is waiting for was withdrawn.
     - `unknown`: the node has no record of the run.
     """

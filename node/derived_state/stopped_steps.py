@@ -28,9 +28,10 @@ RETAINED_DAYS: Final = 367
 SEARCHED_ENTRIES_MAX: Final = 2_000
 """The number of entries that `comity why` reads, which takes about a hundredth of a second."""
 
-Stage: TypeAlias = Literal["check", "vote", "step", "copy", "unlisted"]
-"""Where a step was stopped: by a check outside the vote, by a vote that permitted only its other outputs, after the
-vote, or when its output was to be copied to a partner. `unlisted` stands for the stops that exceed a day's quota."""
+Stage: TypeAlias = Literal["check", "vote", "wait", "step", "copy", "unlisted"]
+"""Where a step was stopped: by a check outside the vote, by a vote that permitted only its other outputs, while it
+waited for a decision, after the vote, or when its output was to be copied to a partner. `unlisted` stands for the stops
+that exceed a day's quota."""
 
 
 class StopKind(msgspec.Struct, frozen=True):
@@ -88,8 +89,9 @@ def iter_stops_without_message(core: CoalitionCore, since: int = 0) -> Iterator[
     for entry in islice(entries, SEARCHED_ENTRIES_MAX):
         kind, run = entry.kind, entry.runs[0]
         is_earlier_block = (kind.stage, kind.status) == ("step", "blocked") and entry.at < core.clock.started
-        if (kind.stage == "check" or is_earlier_block) and run not in runs_with_message:
+        if (kind.stage in ("check", "wait") or is_earlier_block) and run not in runs_with_message:
             names = format_truncated_list([format_local_asset_name(core, asset) for asset in kind.assets])
             codes = ", ".join(kind.codes)
-            message = f"Comity stopped {names or 'the step'} ({codes}). The run's log has the full message."
+            what = "The step gave up waiting to write" if kind.stage == "wait" else "Comity stopped"
+            message = f"{what} {names or 'the step'} ({codes}). The run's log has the full message."
             yield entry.at, RefusalRequest(run, entry.step, list(kind.assets), message, list(kind.codes))

@@ -19,6 +19,7 @@ from comity.node.client import (
     WorkerAccess,
 )
 from comity.node.client.problems import format_clause
+from comity.node.client.step_schemas import GAVE_UP_WAITING
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,
@@ -70,8 +71,8 @@ def request_decision(
 ) -> StepResponse:
     """Submit an intent, wait up to `wait_max_s` seconds for a decision, and return the node's last response.
 
-    The response is returned even if the step is refused or still undecided. The wait ends early in two cases in which
-    waiting can't help:
+    The response is returned even if the step is refused or still undecided. An undecided intent stays open for a rerun,
+    and the node is told that the step gave up. The wait ends early in two cases in which waiting can't help:
 
     - The step needs a higher trust tier.
     - The coalition has only one member, and it requires more recent evidence about where the step runs.
@@ -114,7 +115,18 @@ def request_decision(
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
     for warning in (warning for warning in response.warnings if warning not in initial_warnings):
         client.warn(warning)
+    if response.outcome in UNDECIDED_OUTCOMES:
+        _report_giving_up(client, request, response)
     return replace(response, lists_served_assets=lists_served_assets)
+
+
+def _report_giving_up(client: NodeClient, request: StepRequest, response: StepResponse) -> None:
+    assets = sorted({output.asset for output in request.outputs})
+    message = f"Step {request.step} gave up waiting for {describe_pending_needs(response)}."
+    codes = list(dict.fromkeys([GAVE_UP_WAITING, *(cause.code for cause in response.causes)]))
+    report_refusal(
+        RetryingClient(client, 0.0), RefusalRequest(request.run, request.step, assets, message, codes)
+    )
 
 
 def request_new_permit(client: RetryingClient, request: StepRequest, wait_max_s: float) -> StepResponse:
@@ -219,7 +231,9 @@ def build_not_permitted_error(step: str, response: StepResponse, waited_s: float
     )
     if any(need.code in ("tier", "fresh") for need in response.needs):
         text += f" To see how its evidence was evaluated, run `comity why {intent}`."
-    return StepDeferred(text, response.causes, response, is_local=False)
+    # A stop without a cause would be recorded as a failure of the step's own code.
+    causes = response.causes or [CodedReason("gave_up_waiting", message="the step gave up waiting")]
+    return StepDeferred(text, causes, response, is_local=False)
 
 
 def report_refusal(client: NodeClient, request: RefusalRequest) -> Sequence[str]:

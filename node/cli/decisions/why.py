@@ -50,6 +50,7 @@ from comity.node.cli.terminal.invocation import VerbatimText, get_running_comman
 from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
+from comity.node.client.step_schemas import GAVE_UP_WAITING
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
 from comity.node.messages.stored_data import iter_inspection_lines, iter_warning_messages
 from comity.node.messages.version_states import (
@@ -368,13 +369,14 @@ def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) 
 def _format_refusal_heading(refusal: BridgeRefusal) -> str:
     """Return the `comity why` heading for a problem that arose without a vote by the members.
 
-    There are three such problems: a step was refused, a step failed, or a version was blocked from being copied to
-    partners.
+    A step may have been refused, failed, or given up waiting, or a version may have been withheld from partners.
     """
     if is_copy_refusal(refusal):
         if "has_copy" in refusal:
             return "A version was written, but the node is blocking further sharing"
         return "A copy was withheld from partners"
+    if GAVE_UP_WAITING in refusal["codes"]:
+        return "Gave up waiting"
     if not refusal["step"]:
         return "Refused before the first step"
     return f"{'Failed' if _INPUT_RESTRICTED_CODE in refusal['codes'] else 'Refused'} in your code location"

@@ -15,6 +15,7 @@ from comity.node.cli.decisions.intent_output import (
     is_start_blocked,
 )
 from comity.node.cli.terminal.formatting import format_asset_partition, format_reason
+from comity.node.client.step_schemas import GAVE_UP_WAITING
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.engine_media_types import format_withheld_columns
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
@@ -217,7 +218,7 @@ def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = Fal
         summary = AssetSummary(
             asset, label, AssetState.UNKNOWN if explanation["governed"] else AssetState.UNGOVERNED
         )
-    failures = [refusal for refusal in explanation["refused"] if not is_copy_refusal(refusal)]
+    failures = [refusal for refusal in explanation["refused"] if is_step_failure(refusal)]
     if failures and (failures[0]["run"] != summary.run or summary.state > AssetState.WITHDRAWN):
         last = failures[0]
         summary = AssetSummary(
@@ -239,10 +240,8 @@ def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = Fal
         and not any(map(_reads_governed_data, requests))
     ):
         notes.append("No policy currently covers the asset, so new writes are not recorded.")
-    if len(failures) < len(explanation["refused"]):
-        has_copy = all(
-            refusal.get("has_copy") for refusal in explanation["refused"] if refusal not in failures
-        )
+    if copy_refusals := list(filter(is_copy_refusal, explanation["refused"])):
+        has_copy = all(refusal.get("has_copy") for refusal in copy_refusals)
         uncopied = (
             "The response has not been sent."
             if is_site_response_asset(asset)
@@ -405,8 +404,29 @@ def list_failure_messages(request: ExplainedIntent, refused: Iterable[BridgeRefu
         if refusal["run"] in runs
         and refusal["at"] >= last
         and f"{refusal['step']}.".startswith(step)
-        and not is_copy_refusal(refusal)
+        and is_step_failure(refusal)
     ]
+
+
+def is_step_failure(refusal: BridgeRefusal) -> bool:
+    """Check whether a report says that a step was refused or failed, rather than that it gave up waiting."""
+    return not is_copy_refusal(refusal) and GAVE_UP_WAITING not in refusal["codes"]
+
+
+def find_abandoned_wait(explanations: Sequence[WhyResponse]) -> BridgeRefusal | None:
+    """Return the latest report that a step gave up waiting, unless the step has started since.
+
+    If the subject is a run, a start in another run doesn't count.
+    """
+    requests = [request for explanation in explanations for request in explanation["intents"]]
+    reports = (row for explanation in explanations for row in explanation["refused"])
+    for report in (row for row in reports if GAVE_UP_WAITING in row["codes"]):
+        work = [row for each in requests if each["intent"]["step"] == report["step"] for row in each["work"]]
+        if explanations[0]["what"] == "run":
+            work = [row for row in work if row["run"] == report["run"]]
+        if all(row["at"] < report["at"] for row in work):
+            return report
+    return None
 
 
 def _shorten_refusal_message(refusal: BridgeRefusal) -> str:

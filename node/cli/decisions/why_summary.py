@@ -17,8 +17,9 @@ from comity.node.cli.decisions.why_asset_states import (
     AssetState,
     AssetSummary,
     PermitEffect,
-    is_copy_refusal,
+    find_abandoned_wait,
     is_outdated,
+    is_step_failure,
     iter_asset_summaries,
     merge_asset_summaries,
     summarize_asset,
@@ -85,7 +86,10 @@ _COLUMN_ACTION_VERBS: Final = {
 
 def format_summary_line(explanations: Sequence[WhyResponse]) -> str:
     """Format the one-line summary that `comity why` prints first, from the responses of one or more coalitions."""
-    return _summarize_records(explanations) + format_summary_caveat(explanations)
+    line = _summarize_records(explanations) + format_summary_caveat(explanations)
+    if report := find_abandoned_wait(explanations):
+        return f"Step {quote_if_needed(report['step'])} gave up waiting in run {quote_if_needed(report['run'])}. {line}"
+    return line
 
 
 def _summarize_records(explanations: Sequence[WhyResponse]) -> str:
@@ -116,9 +120,7 @@ def _format_run_summary(explanations: Sequence[WhyResponse]) -> str:
         by_asset_and_step.setdefault((summary.asset, summary.step), []).append(summary)
     summaries = [merge_asset_summaries(parts) for parts in by_asset_and_step.values()]
     run = f"Run {quote_if_needed(first['name'])}" if first["what"] == "run" else ""
-    refusals = [
-        row for explanation in explanations for row in explanation["refused"] if not is_copy_refusal(row)
-    ]
+    refusals = [row for explanation in explanations for row in explanation["refused"] if is_step_failure(row)]
     failed = {
         part.step
         for part in summaries

@@ -11,7 +11,7 @@ from typing import Final
 
 from comity.attestation.evaluation.claims import collect_outcome_causes, find_permitted_partition
 from comity.node.client.problems import parse_hex_id
-from comity.node.client.step_schemas import InputRead, RefusalRequest, RefusalResponse
+from comity.node.client.step_schemas import GAVE_UP_WAITING, InputRead, RefusalRequest, RefusalResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import is_copy_refusal
@@ -42,6 +42,8 @@ def remember_refusal_in_coalitions(
     """
     if not request.inputs:
         stage: Stage = "copy" if is_copy_refusal(request) else "check"
+        if GAVE_UP_WAITING in request.codes:
+            stage = "wait"
         note_stopped_step(core, stage, request.run, request.step, request.assets, request.codes)
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]

@@ -97,7 +97,7 @@ def note_stopped_step(
 
 def _is_same_stop(listed: StopKind, new: StopKind) -> bool:
     """Check whether a run's new report only repeats a listed stop, as the message for `comity why` does."""
-    if new.stage != "check" or set(listed.codes).isdisjoint(new.codes):
+    if (new.stage != "check" and listed.stage != "wait") or set(listed.codes).isdisjoint(new.codes):
         return False
     is_truncated = listed.stage == "step" and max(listed.asset_count, new.asset_count) > NAMES_MAX
     return is_truncated or not set(listed.assets).isdisjoint(new.assets)
@@ -121,7 +121,7 @@ def note_refused_outputs(core: CoalitionCore, response: StepResponse) -> None:
 
 def note_refused_steps(core: CoalitionCore, request: LaunchRequest, response: LaunchResponse) -> None:
     """List the steps and outputs that the launch gate excludes from a run without a refusal record."""
-    if any(step.outcome in ("defer", "held") for step in response.steps):
+    if response.missing_quorums or any(step.outcome in ("defer", "held") for step in response.steps):
         return
     decisions: list[StepResponse | ExplainResponse] = [*response.steps, *response.later]
     for unit, step in zip((*request.steps, *request.later), decisions, strict=False):

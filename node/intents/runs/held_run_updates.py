@@ -10,7 +10,7 @@ that it has ended. These functions run on the worker thread.
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -261,7 +261,7 @@ def _compute_run_dedup_key(
     """
     step_keys = [
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]]
-        for u in (*request.steps, *request.later)
+        for u in (*request.steps, *request.later, *request.unsubmitted)
     ]
     inputs = [[i.asset, i.partition] for u in request.steps for i in u.inputs]
     pending_intents = [
@@ -314,7 +314,9 @@ def _build_held_step(
 # Status of held runs
 
 
-def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
+def poll_held_run_status(
+    core: CoalitionCore, run: str, without_quorum: Collection[str] = ()
+) -> HeldRunStatus | None:
     """Return the status of a run that is held in the queue, or `None` if the run is not held.
 
     The time of the poll is recorded. The status `ready` means that the run should be resubmitted, which is the case if
@@ -322,6 +324,7 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
 
     - The run has received a launch ticket.
     - An input that was missing now exists.
+    - The coalitions that a step was waiting for are no longer among those named in `without_quorum`.
     - One of the run's intents can no longer succeed.
     - One of the run's steps is now in audit mode.
     """
@@ -346,6 +349,10 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
         return HeldRunStatus(run, "withdrawn", steps)
     for step in run_state.steps:
         if _has_new_input(core, step) or _is_intent_outdated(core, step) or _is_in_audit_mode(core, step):
+            return HeldRunStatus(run, "ready", steps)
+        if step.outcome == "held" and all(
+            cause.parameters.get("coalition") not in without_quorum for cause in step.causes
+        ):
             return HeldRunStatus(run, "ready", steps)
     is_pending = any(response.outcome in PENDING_OUTCOMES for response in steps.values())
     return HeldRunStatus(run, "waits" if is_pending else "decided", steps)

@@ -10,7 +10,7 @@ The module also delays resubmitting scheduled runs that were recently refused.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -34,7 +34,8 @@ from comity.node.intents.drafting.coalition_drafts import (
     draft_step_intents,
     is_step_in_audit_mode,
 )
-from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, predict_environment
+from comity.node.intents.drafting.deciding_coalitions import split_step_by_coalition
 from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluation_context
 from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import INTENT_PARTITIONS_MAX
@@ -278,13 +279,28 @@ def explain_launched_step(
         )
 
 
-def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
+def list_missing_quorums(
+    core: CoalitionCore, request: StepRequest, without_quorum: Mapping[CoalitionCore, CodedReason]
+) -> list[CodedReason]:
+    """Return the cause of each coalition in `without_quorum` that will have to decide on a step."""
+    try:
+        if is_step_in_audit_mode(core, request):
+            return []
+        realm = predict_environment(core, request.credential, request.ticket)
+        deciders = split_step_by_coalition(list(core.coalitions), request, realm).deciders
+    except RequestRefusedError:
+        # A quorum wouldn't help this step.
+        return []
+    return [without_quorum[decider] for decider in deciders if decider in without_quorum]
+
+
+def get_run_status(core: CoalitionCore, run: str, without_quorum: Collection[str] = ()) -> HeldRunStatus:
     """Return whether a run is still waiting for decisions on its steps.
 
     For a run that is held in the queue, the status depends on what the run is waiting for. For any other run, it
-    depends on the latest intent of each step.
+    depends on the latest intent of each step. `without_quorum` names the coalitions that have no quorum.
     """
-    held_status = held_run_updates.poll_held_run_status(core, run)
+    held_status = held_run_updates.poll_held_run_status(core, run, without_quorum)
     if held_status is not None:
         return held_status
     steps: dict[str, StepResponse] = {}
