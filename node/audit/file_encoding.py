@@ -10,7 +10,8 @@ import msgspec
 
 from comity.node.audit.csv_escaping import UTF8_BOM, format_csv_line
 from comity.node.audit.legacy.formats import LAST_COLUMNS
-from comity.node.audit.rows import STATUSES, ReportRow, describe_row
+from comity.node.audit.row_recipients import find_basis
+from comity.node.audit.rows import DELIVERY_FORMAT, STATUSES, ReportRow, describe_row
 from comity.node.audit.signed_folder import build_folder_error, decode_report_json
 from comity.node.audit.statement import JSONL_FILE, ReportStatement
 from comity.node.client.json_values import to_json_value
@@ -26,6 +27,8 @@ def finalize_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withh
 
     The bundle name and the count are passed in, because they can't be derived from signed records.
     """
+    if audit.v >= DELIVERY_FORMAT:
+        row.basis = find_basis(row, audit.member)
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, describe_row(row, audit.v)
     if rows_withheld or not bundle:
         counted = audit.wording("own.counted") if rows_withheld else ""

@@ -335,7 +335,7 @@ class _RowChecker:
                 f"record {row.record[:16]} was not signed by the writer of the version it refers to"
             )
         row_source = row_sources.collect_copy_records(root, version, self._find_adverse, self._records.get)
-        row_source.delivery_details = encode_delivery_details(row)
+        row_source.details = encode_delivery_details(row) or row_sources.parse_record_id(row.change_details)
         return row_source
 
     def _load_bundles(self, name: str) -> None:

@@ -26,6 +26,7 @@ from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, is_delivery_observation
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
+from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
 from comity.protocol.bodies.stops import read_stop
 from comity.protocol.bodies.workloads import select_workload_observations
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
@@ -36,7 +37,7 @@ LOOKBACK_S = 2 * VOTE_REQUEST_AGE_S_MAX
 """How far before the period to look for intents. An intent is open for a week, and the work under its last permit may
 take another week.
 """
-WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED, DELIVERY_CLAIM)
+WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED, DELIVERY_CLAIM, RECIPIENT_CLAIM)
 """The observation claims that are valid only when signed by the writer of the version that they refer to."""
 _EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
@@ -196,7 +197,7 @@ def is_copy_observation(record: StoredRecord, member: str, format_version: int) 
         record.header.kind == "observation"
         and (record.body.claim, record.header.outcome) in COPY_EVENT_OUTCOMES
     )
-    if is_claimed and record.body.claim == DELIVERY_CLAIM:
+    if is_claimed and record.body.claim in (DELIVERY_CLAIM, RECIPIENT_CLAIM):
         is_claimed = (
             format_version >= DELIVERY_FORMAT and record.member == member and len(record.header.subject) == 1
         )
@@ -213,15 +214,17 @@ def has_authorized_signer(
     """
     if observation.body.claim not in WRITER_ONLY_CLAIMS:
         return True
+    authority = find(observation.authority) if observation.authority is not None else None
+    # A person signs the record of a view, whereas the writer's node signs that it has retained or deleted a version.
+    is_by_person = authority is not None and isinstance(authority.body, Credential)
+    if observation.body.claim == RECIPIENT_CLAIM:
+        return not is_by_person
     if version is None or not _is_committed_version(version):
         return False
     is_own = (get_observed_version_id(observation), observation.header.member) == (
         version.id,
         version.header.member,
     )
-    authority = find(observation.authority) if observation.authority is not None else None
-    # A person signs the record of a view, whereas the writer's node signs that it has retained or deleted a version.
-    is_by_person = authority is not None and isinstance(authority.body, Credential)
     return is_own and is_by_person == (observation.body.claim == PREVIEW_CLAIM)
 
 
@@ -259,7 +262,9 @@ def iter_row_sources(
             if has_authorized_signer(root, version, store.find):
                 row_source = collect_copy_records(root, version, find_adverse, store.find)
                 if root.body.claim == DELIVERY_CLAIM:
-                    row_source.delivery_details = store.read_delivery_details(root)
+                    row_source.details = store.read_delivery_details(root)
+                elif root.body.claim == RECIPIENT_CLAIM:
+                    row_source.details = store.read_recipient_change(root)
                 yield row_source
         elif root.header.kind == "intent":
             row_source = collect_intent_records(root, store.find_by_subject, find_adverse, store.find)

@@ -23,6 +23,7 @@ Strings = tuple[str, ...]
 DELIVERY_FORMAT: Final = 9
 """The first format that has the deliveries of `comity export`, and `delivery` and the columns after it."""
 DELIVERY_OUTCOME: Final = "delivery_reported"
+RECIPIENT_OUTCOME: Final = "recipient_changed"
 DELIVERY_NOT_CONFIRMED: Final = "not confirmed"
 STATUS_FORMAT: Final = 8
 """The first format that has `status` and the columns after it."""
@@ -104,7 +105,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     taken_back: Strings = ()
     """Any later rollbacks or revocations of those versions."""
     recipient: str = ""
-    """The partner that receives a copy, or `*` for all members."""
+    """The partner that receives a copy, or `*` for all members. In a `recipient_changed` row, the member whose access
+    changed."""
     asked_at: str = ""
     """The time of the request."""
     realm: str = ""
@@ -116,8 +118,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     epoch: int | None = None
     """The number of the configuration version (epoch) whose policies applied."""
     record: str
-    """The ID of the record that the row describes: an intent, a copy, a reported upload, a view of a result, or an
-    approver's response about copies."""
+    """The ID of the record that the row describes: an intent, a copy, a reported upload, a view of a result, an
+    approver's response about copies, or a change to a share's recipients."""
     decision: str = ""
     """The ID of the permit or refusal."""
     bundle: str = ""
@@ -198,6 +200,15 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The size of the uploaded file, according to the export job."""
     delivery_salt: str = ""
     """The random value that a verifier needs to check the previous three columns against the signed record."""
+    change: str = ""
+    """In a `recipient_changed` row, whether `recipient` was `added` to the share of `asset` or `removed` from it.
+    `found_present` and `found_absent` mean that the node found the member to be a recipient, or not to be one, without
+    a record of the change, as for a share that predates these records."""
+    change_details: str = ""
+    """The encoded change, in hexadecimal, which a verifier needs to check the row against the signed record."""
+    basis: str = ""
+    """For a disclosure, on whose word it is listed: `observed` by your organization's node or `comity export` job,
+    `stated` by a partner, or `declared` by the policy. For an export, Comity observes only that it was written."""
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
@@ -226,6 +237,7 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
         ]
     else:
         sentences = _describe_request(row, wording, format_version)
+    sentences.append(wording(f"basis.{row.basis}") if row.basis else "")
     sentences.append(wording("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
     return " ".join(filter(None, sentences))
 

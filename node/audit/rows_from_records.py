@@ -44,6 +44,7 @@ from comity.node.audit.row_classes import (
 )
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.row_deliveries import set_delivery_fields, set_delivery_status
+from comity.node.audit.row_recipients import set_recipient_fields
 from comity.node.audit.row_status import (
     PermitUse,
     describe_unwritten_partitions,
@@ -57,6 +58,7 @@ from comity.node.audit.rows import (
     DELIVERY_FORMAT,
     DELIVERY_OUTCOME,
     PERMIT_USE_FORMAT,
+    RECIPIENT_OUTCOME,
     RETURNED_COLUMNS_FORMAT,
     STATUS_FORMAT,
     ReportRow,
@@ -77,6 +79,7 @@ from comity.protocol.bodies.execution import (
     VoteRequest,
 )
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
+from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
 from comity.protocol.bodies.stops import Stop, read_stop
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.column_classes import PERSONAL
@@ -96,6 +99,7 @@ COPY_EVENT_OUTCOMES: Final = {
     (PREVIEW_CLAIM, "observed"): "looked",
     (DELETED, "withdrawn"): "deleted",
     (DELIVERY_CLAIM, "observed"): DELIVERY_OUTCOME,
+    (RECIPIENT_CLAIM, "observed"): RECIPIENT_OUTCOME,
 }
 """The outcome of the report row for an observation, by the observation's claim and its header's outcome."""
 
@@ -113,7 +117,8 @@ class RowSource:
         discards: the records of staged results that were discarded, by permit ID and asset. One is added to `proofs`
             only if a status depends on it.
         deliveries: for each version's ID, the records in which its writer's node passed on a report of its upload.
-        delivery_details: if `root` is such a record, the encoded details that it should have the digest of.
+        details: if `root` is such a record, or a change to the recipients of a share, the encoded details that it
+            should have the digest of.
     """
 
     root: StoredRecord
@@ -126,7 +131,7 @@ class RowSource:
         default_factory=dict[tuple[bytes, str], list[StoredRecord]]
     )
     deliveries: dict[bytes, list[StoredRecord]] = field(default_factory=dict[bytes, list[StoredRecord]])
-    delivery_details: bytes = b""
+    details: bytes = b""
 
     def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
@@ -135,6 +140,8 @@ class RowSource:
         row = build_copy_row(
             self, history, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
+        if row.outcome == RECIPIENT_OUTCOME:
+            set_recipient_fields(row, self.root, self.details, history.wording)
         # The version that accompanies an approval of copies serves only to identify the asset.
         copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
         if history.format_version >= STATUS_FORMAT:
@@ -858,11 +865,11 @@ def build_copy_row(
             action=action,
         )
     elif outcome == DELIVERY_OUTCOME:
-        delivery = read_delivery(version, root, row_source.delivery_details) if version is not None else None
+        delivery = read_delivery(version, root, row_source.details) if version is not None else None
         set_delivery_fields(row, delivery, wording)
     elif outcome == "looked":
         row.looked_by = (who,)
-    elif outcome not in ("result_waits", "may_fetch"):
+    elif outcome not in ("result_waits", "may_fetch", RECIPIENT_OUTCOME):
         row.taken_back = sort_unique(
             f"revoked {format_utc_timestamp(record.header.at)}" for record in revocations
         )

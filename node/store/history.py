@@ -237,6 +237,11 @@ class HistoryReader:
         rows = self._execute(statement, (b"".join(record.header.subject), record.id))
         return next((details or b"" for (details,) in rows), b"")
 
+    def read_recipient_change(self, record: StoredRecord) -> bytes:
+        """Return the encoded `RecipientChange` that an observation refers to, or empty bytes if there is none."""
+        statement = "SELECT CAST(details AS BLOB) FROM recipient_changes WHERE record = ?"
+        return next((details or b"" for (details,) in self._execute(statement, (record.id,))), b"")
+
     def count_withheld_rows(self, version: StoredRecord) -> int:
         """Return the number of rows that the permit's obligations filtered out of a version.
 

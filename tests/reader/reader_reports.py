@@ -139,6 +139,41 @@ def is_upload(header: Map, body: Map, statement: Map) -> bool:
     return is_own and shape == ("observation", "delivery_reported", "observed", 1)
 
 
+def is_recipient_change(header: Map, body: Map, statement: Map) -> bool:
+    """Check whether a record has the shape of the reporting member's change of recipients (section 4.4)."""
+    shape = header["kind"], body.get("claim"), header.get("outcome"), len(header.get("subject", []))
+    is_own = statement["v"] >= 9 and header["member"] == statement["member"]
+    return is_own and shape == ("observation", "recipient_changed", "observed", 1)
+
+
+def derive_recipient_row(record: Record, row: Map, records: Records) -> Map:
+    """Return the row of a change of recipients, and check the details that `row` discloses (section 4.4)."""
+    need(not credentials(record, records), "a person signed a change of recipients")
+    columns = {"member": record.header["member"], "recipient": "", "change": ""}
+    if details := bytes.fromhex(row["change_details"]):
+        need(
+            sha(b"comity recipient change v1" + details) == record.body["shown"], "a change's details differ"
+        )
+        change = decode(details)
+        columns |= {"asset": change["asset"], "recipient": change["to"], "change": change["change"]}
+    return new_row("recipient_changed", record.header["at"], **columns)
+
+
+def derive_basis(row: Map, member: str) -> str:
+    """Section 4.5."""
+    is_written, is_sent = (
+        row["decision"] and row["versions"],
+        row["outcome"] in {"copied", "delivery_reported"},
+    )
+    if row["member"] != member:
+        return (
+            "stated" if is_sent or (is_written and (row["classes_left"] or member in row["owners"])) else ""
+        )
+    if is_written and row["classes_left"]:
+        return "declared" if row["declared_recipient"] else "observed"
+    return "observed" if is_sent else ""
+
+
 def derive_upload_row(record: Record, row: Map, about: list[Record], records: Records) -> Map:
     """Return the row of a delivery, and check the details that `row` discloses (section 4.3)."""
     (version,) = (r for r in about if [r.id] == record.header["subject"])
@@ -440,6 +475,8 @@ class Report:
         for row in self.rows:
             need(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
             need(("delivery" in row) == (self.statement["v"] >= 9), "a row has the columns of another form")
+            if self.statement["v"] >= 9 and row["bundle"]:
+                need(row["basis"] == derive_basis(row, self.member), "a row's basis differs")
             groups.setdefault(row["record"], []).append(row)
             need(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
         need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
@@ -474,6 +511,8 @@ class Report:
             need(not self.complete or len(rows) >= len(derived), "a record lacks one of its rows")
         elif is_upload(record.header, record.body, self.statement):
             derived = [derive_upload_row(record, rows[0], about, records)]
+        elif is_recipient_change(record.header, record.body, self.statement):
+            derived = [derive_recipient_row(record, rows[0], records)]
         else:
             need(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
             derived = list(copy_rows(record, about, records))
@@ -520,7 +559,10 @@ class Report:
                 claim = decode(bodies[place])["claim"], outcome
                 if claim in ANSWERS:
                     shown = subject not in records or name in answers
-                elif is_upload(header, decode(bodies[place]), self.statement):
+                elif any(
+                    fits(header, decode(bodies[place]), self.statement)
+                    for fits in (is_upload, is_recipient_change)
+                ):
                     self.gap |= name not in records
                 elif claim in COPIES and name not in records:
                     shown = self.gap = COPIES[claim] in WRITERS_ONLY

@@ -56,9 +56,8 @@ def report(study, name, *words):
     folder = study.here.place / name
     study.north.run_for_output("audit", "--out", folder, *words)
     command("verify", folder)
-    return [row for row in read_decision_rows(folder) if not row["asked_at"]], (
-        folder / "report.html"
-    ).read_text()
+    rows = [row for row in read_decision_rows(folder) if not (row["asked_at"] or row["change"])]
+    return rows, (folder / "report.html").read_text()
 
 
 @pytest.fixture

@@ -154,6 +154,18 @@ def test_widening_needs_confirmation_only_in_a_terminal(north, monkeypatch):
     assert SOUTH in questions[0]
 
 
+def test_report_lists_changes_and_filters_them_by_partner(harness, north):
+    update(north, "lists/reported")
+    update(north, "lists/reported", SOUTH, stop=True)
+    expected = [(INSTITUTE, "added"), (SOUTH, "added"), (SOUTH, "removed")]
+    for name, options, changes in (("all", (), expected), ("one", ("--partner", INSTITUTE), expected[:1])):
+        folder = harness[0].place / name
+        north.run_for_output("audit", "--out", folder, *options)
+        rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
+        listed = [(row["recipient"], row["change"]) for row in rows if row["asset"].endswith("reported")]
+        assert sorted(listed) == changes
+
+
 def test_changes_survive_pruning_and_a_restore(harness, north):
     here = harness[0]
     update(north, "lists/kept", INSTITUTE)

@@ -58,7 +58,7 @@ def test_worker_shares_only_checked_files_and_the_audit_report_agrees(here, tmp_
     study.north.run_for_output("audit", "--out", tmp_path / "report")
     run_comity("verify", tmp_path / "report")
     rows = read_decision_rows(tmp_path / "report")
-    assert len([row for row in rows if not row["asked_at"]]) == 1
+    assert sorted(row["outcome"] for row in rows if not row["asked_at"]) == ["copied", "recipient_changed"]
     assert (
         len([each for each in study.north.list_records("study", "actuation") if each.header.member == NORTH])
         == 1

@@ -214,6 +214,15 @@ def _generate_delivery_reports(place):
             resign_report(hidden, node, with_page=True),
             {},
         )
+        north.comity("share", "exports/pipeline")
+        north.comity("share", "exports/pipeline", "--stop")
+        report = place / "recipients"
+        north.comity("audit", "--out", report)
+        yield "recipients", "a recipient is added and removed", report, {}
+        edited = tamper_and_resign_report(
+            report, node, "decisions.jsonl", '"change":"added"', '"change":"removed"'
+        )
+        yield "change", "a change of recipients in all files", resign_report(edited, node, with_page=True), {}
 
 
 def write_vectors(out):

@@ -113,7 +113,7 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
                 continue
             if key.startswith(("stop.", "use.", "policy.", "totals.")) and form < STATUS_FORMAT:
                 continue
-            if key.startswith("delivery.") and form < DELIVERY_FORMAT:
+            if key.startswith(("delivery.", "recipients.", "basis.")) and form < DELIVERY_FORMAT:
                 continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):
