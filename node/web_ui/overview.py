@@ -25,7 +25,7 @@ from comity.node.views.outflow import Egress, EgressTracker, LatestEgress
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.stored_data import StoredDataScan
 from comity.node.web_ui.overview_assets import build_export_rows, describe_stored_data, read_latest_versions
-from comity.node.web_ui.overview_egress import build_egress_rows, list_audit_mode_patterns
+from comity.node.web_ui.overview_egress import build_egress_rows, group_by_recipient, list_audit_mode_patterns
 from comity.node.web_ui.overview_stops import summarize_refusals, summarize_stopped_steps
 
 PERIODS: Final = (30, 92, 365)
@@ -125,6 +125,7 @@ class OverviewBuilder:
             found = yield from period.trackers[scan.core.coalition].find_egress_since(scan.core, since)
             egress |= {key: max(latest, egress.get(key, latest)) for key, latest in found.items()}
         left, left_count = yield from build_egress_rows(first, egress, EXPORT_ROWS_MAX)
+        disclosures = group_by_recipient(left)
         versions = yield from read_latest_versions(first)
         exports = yield from build_export_rows(scans, versions)
         summaries = (version.summary for version in versions.values())
@@ -145,6 +146,8 @@ class OverviewBuilder:
             "exports": exports[:EXPORT_ROWS_MAX],
             "exports_count": len(exports),
             "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
+            "disclosures": disclosures,
+            "disclosures_count": len(disclosures),
             "left": left,
             "left_count": left_count,
             "unenforced": list_audit_mode_patterns(first, since),

@@ -12,6 +12,7 @@ from comity.node.coalition.personal_column_names import list_possibly_personal_c
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
+from comity.node.derived_state.disclosure_rules import BASES, get_basis
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.views.outflow import Egress, EgressPath, LatestEgress
 from comity.node.views.version_disclosures import Authorization, Contents, classify_columns, group_by_column
@@ -72,6 +73,11 @@ def build_egress_rows(
                 **path._asdict(),
                 **describe_columns(core, contents.read_from or path.asset, contents),
                 "at": found[group[0]].at,
+                "basis": get_basis(path.how, has_declared_recipient=bool(contents.declared_recipients)),
+                "times": len(group),
+                "via": "",
+                "derived_from": [],
+                "is_confirmed": path.how != "use",
                 "declared_recipients": sorted(contents.declared_recipients) if path.how == "export" else [],
                 "is_adopted": contents.is_adopted,
                 "is_copied": (path.asset, contents) in copied,
@@ -83,6 +89,54 @@ def build_egress_rows(
         if len(rows) % ROWS_PER_BATCH == 0:
             yield
     return rows, len(groups)
+
+
+def group_by_recipient(details: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Combine rows, given newest first, into one row for each recipient and asset."""
+    groups = defaultdict[tuple[str, str, str], list[dict[str, Any]]](list)
+    for detail in details:
+        for name in detail["declared_recipients"] or [detail["to"]]:
+            groups[name, _get_recipient_kind(detail), detail["asset"]].append(detail)
+    return [_summarize(*key, group) for key, group in groups.items()]
+
+
+def _get_recipient_kind(detail: dict[str, Any]) -> str:
+    if detail["declared_recipients"]:
+        return "declared"
+    if not detail["to"]:
+        return "unknown"
+    return {"agent": "agent", "delivery": "destination"}.get(detail["how"], "partner")
+
+
+def _summarize(recipient: str, kind: str, asset: str, details: list[dict[str, Any]]) -> dict[str, Any]:
+    personal, replaced, sources = set[str](), set[str](), set[str]()
+    for detail in details:
+        personal.update(detail["classed"].keys() - detail["replaced"].keys())
+        replaced.update(detail["replaced"])
+        sources.update(detail["derived_from"])
+    is_unknown = any(not detail["columns"] and detail["how"] != "answer" for detail in details)
+    return {
+        "recipient": recipient,
+        "recipient_kind": kind,
+        "asset": asset,
+        "how": sorted({detail["how"] for detail in details}),
+        "basis": min((detail["basis"] for detail in details), key=BASES.index),
+        "is_confirmed": any(detail["is_confirmed"] for detail in details),
+        "via": next(filter(None, (detail["via"] for detail in details)), ""),
+        "derived_from": sorted(sources),
+        "personal": "unmasked"
+        if personal
+        else "unknown"
+        if is_unknown
+        else "replaced"
+        if replaced
+        else "none",
+        "personal_columns": sorted(personal),
+        "replaced_columns": sorted(replaced),
+        "times": sum(detail["times"] for detail in details),
+        "at": details[0]["at"],
+        "details": details,
+    }
 
 
 def _describe_authorization(authorization: Authorization) -> dict[str, Any] | None:

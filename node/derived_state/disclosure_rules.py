@@ -1,0 +1,43 @@
+"""Decides which records show that data left an organization, and on whose word.
+
+The functions are pure, so that audit reports can apply the same rules as the web UI and `comity uses`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.pooling.records import is_site_response_asset
+from comity.protocol.serialization.envelope import Header
+
+How: TypeAlias = Literal["export", "copy", "answer", "use", "agent", "effect", "forward", "delivery"]
+Basis: TypeAlias = Literal["observed", "stated", "declared"]
+BASES: Final[tuple[Basis, ...]] = ("observed", "stated", "declared")
+"""From strongest to weakest: Comity observed the disclosure, a partner stated it, or the policy declares it."""
+
+
+def classify_copy(
+    owner: str, header: Header, body: Observation, writer: str, asset: str
+) -> tuple[How, str] | None:
+    """Return how and to whom an observation says that `owner`'s data was sent, or `None` if it doesn't say that.
+
+    The observation is about `writer`'s version of `asset`, which must be `owner`'s or be derived from `owner`'s data.
+    Only a version's writer can state that it was sent. Permission to download a version isn't a disclosure.
+    """
+    if body.claim != RELEASED_TO or header.outcome != "observed" or is_fetch_permission_only(body):
+        return None
+    recipient = str(body.parameters.get(MEMBER, ""))
+    if header.member != writer or recipient == owner:
+        return None
+    if writer != owner:
+        return "forward", recipient
+    return "answer" if is_site_response_asset(asset) else "copy", recipient
+
+
+def get_basis(how: How, *, has_declared_recipient: bool = False) -> Basis:
+    """Return on whose word a disclosure is listed. Comity observes that an export is written, but not who gets it."""
+    if how in ("use", "forward"):
+        return "stated"
+    return "declared" if how == "export" and has_declared_recipient else "observed"
