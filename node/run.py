@@ -36,6 +36,7 @@ from comity.node.coalition.asset_coverage import load_coverage, write_coverage_f
 from comity.node.coalition.invitations import InvitationServer, InvitingCoalition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
+from comity.node.core.evidence_fetching import run_evidence_fetching
 from comity.node.core.gossip_task import GossipTask
 from comity.node.core.node_state import STATE_UNAVAILABLE_NOTICE, NodeState
 from comity.node.core.outside_witness import OutsideWitness
@@ -573,6 +574,7 @@ class _Node:
         nursery.start_soon(components.periodic_tasks.run_refresh_loop)
         nursery.start_soon(components.periodic_tasks.run_withdrawal_period_checks)
         nursery.start_soon(run_voucher_collectors, service)
+        nursery.start_soon(service.run_and_log_errors, "this node", partial(run_evidence_fetching, service))
         nursery.start_soon(self._run_witness_task, components.witnessing)
         nursery.start_soon(self._serve_pooled_queries, service)
 

@@ -79,6 +79,7 @@ from comity.node.coalition.coalition_file import format_coalition_file
 from comity.node.coalition.expiring_items import list_expiring_items
 from comity.node.core.agent_sql import fetch_statement_field
 from comity.node.core.core import CoalitionCore
+from comity.node.core.evidence_fetching import fetch_missing_evidence
 from comity.node.derived_state import record_lookup
 from comity.node.views import api_listings, intents_and_decisions
 from comity.node.views import evaluation_traces as workings
@@ -99,6 +100,8 @@ from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 routes = create_role_routes("reader")
+EVIDENCE_TIMEOUT_S: Final = 15.0
+"""How long to look for missing evidence before a departure. This is half of the client's timeout."""
 metrics_routes = create_role_routes("reader", prefix="")
 
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
@@ -307,7 +310,11 @@ async def list_proposals(at: CoalitionContextParam) -> Response:
 @routes.get("/departures/{member}", DepartureImpact)
 async def get_departure_impact(at: CoalitionContextParam, member: str) -> Response:
     """List the data, credentials, and intents that would be affected if a member left."""
-    return await at.call_and_respond(assess_member_departure, at.core, member)
+    incomplete: list[int] = []
+    with trio.move_on_after(EVIDENCE_TIMEOUT_S) as scope:
+        await fetch_missing_evidence(at.service, 0, incomplete.append)
+    missing_evidence = None if scope.cancelled_caught else len(incomplete)
+    return await at.call_and_respond(assess_member_departure, at.core, member, missing_evidence)
 
 
 @routes.get("/transitions", list[TransitionEntry], _PAGE_HEADERS)

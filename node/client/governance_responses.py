@@ -86,6 +86,10 @@ class DepartureImpact(TypedDict):
     """The number of the member's active credentials."""
     intents: int
     """The number of this node's pending intents that read data that the member owns."""
+    missing_evidence: int | None
+    """The number of records, by any member, whose evidence this node lacks and just failed to fetch. It is null if the
+    check ran out of time.
+    """
 
 
 class ProposedChange(TypedDict):

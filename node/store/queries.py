@@ -266,6 +266,9 @@ class Store(Database):
         """Return a record's row number, which reflects insertion order, or 0 if the record is not stored."""
         return next((row[0] for row in self._fetch_rows(sql_statements.RECORD_ROW, id=record)), 0)
 
+    def get_last_row_number(self) -> int:
+        return self._fetch_rows(sql_statements.LAST_ROW)[0][0] or 0
+
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         """List the row numbers of the records of one kind, in ascending order.
 

@@ -23,7 +23,9 @@ LISTED_MAX: Final = 8
 """The maximum number of assets that the response lists by name."""
 
 
-def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact:
+def assess_member_departure(
+    core: CoalitionCore, member: str, missing_evidence: int | None
+) -> DepartureImpact:
     """Summarize everything that would expire or become unusable if a member left the coalition.
 
     Raises:
@@ -62,6 +64,7 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
     shared = sorted({head.asset for head in affected_heads if head.actuation in owned})
     return {
         "member": member,
+        "missing_evidence": missing_evidence,
         "assets": len(written),
         "shared": len(shared),
         "shared_first": shared[:LISTED_MAX],

@@ -178,6 +178,16 @@ def _describe_departure_effects(signing: SigningContext, member: str) -> list[st
             " no longer vote on its intents."
         ),
     ]
+    # A node that runs an earlier release doesn't check for missing evidence.
+    if (count := impact.get("missing_evidence")) != 0:
+        problem = "could not check whether it has all evidence for past decisions"
+        if count:
+            problem = f"lacks the evidence for {format_count(count, 'record')}"
+        lines.append(
+            f"Your node {problem}. Evidence that it doesn't fetch before {member} leaves may be lost, and your"
+            " audit reports would then be incomplete. Before this change takes effect, run `comity audit` for"
+            " this coalition's whole history while all members' nodes are online."
+        )
     if impact["shared"]:
         more = impact["shared"] - len(impact["shared_first"])
         first = ", ".join((*impact["shared_first"], *((f"{more} more",) if more else ())))
