@@ -35,7 +35,7 @@ from study_coalitions import BASE
 COLUMNS = ("email", *(f"measure_{number}" for number in range(11)))
 HISTORY_S = 90 * DAY_S
 PAGES = {
-    "overview": ("#/overview/92", "#exports-first"),
+    "overview": ("#/overview/92", "#flows"),
     "decisions": ("#/decided", "#chart"),
     "uses": ("#/uses/92/out%2F1", "#days-30"),
     "why": ("#/why/out%2F1", "main .card"),
@@ -87,7 +87,7 @@ def measure(coalition: Coalition, page: Page, rounds: int) -> dict[str, list[flo
     # The node is busiest while it reads its history for the first overview.
     page.goto(link)
     began = time.perf_counter()
-    while not page.locator("#exports-first").count():
+    while not page.locator("#flows").count():
         samples["step_busy"] += islice(steps, 10)
     samples["overview_first_while_busy"] = [time.perf_counter() - began]
     for name in PAGES:

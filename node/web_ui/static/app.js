@@ -2,13 +2,17 @@
 
 import { agents } from "./agents.js";
 import { drafts, intent } from "./approve.js";
+import { attentionPage } from "./attention.js";
 import { showing } from "./commands.js";
+import { disclosuresPage } from "./disclosures.js";
 import { el, replace } from "./dom.js";
+import { exportPage, exportsList } from "./exports.js";
 import { key as keyView } from "./key.js";
 import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
 import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
-import { overview } from "./overview.js";
+import { overviewPage } from "./overview.js";
+import { assetsPage, stopsPage } from "./overview_lists.js";
 import { questions } from "./questions.js";
 import { report } from "./report.js";
 import { result } from "./result.js";
@@ -22,6 +26,7 @@ import { placeOf, waiting, waitingFor } from "./waiting.js";
 const REFRESH_MS = 30_000; // what no event tells: that time passes
 const SLOW_MS = 2_000;
 const AGAIN_MS = 2_000;
+const PARENT_VIEWS = new Map([["export", "exports"]]);
 
 const main = document.getElementById("main");
 const status = document.getElementById("status");
@@ -61,12 +66,19 @@ let turn = 0;
 let mayLeave = !isBack; // a login that gave no working session is not repeated by itself
 
 function route() {
-  const [, view = "", rest = ""] = /^#\/([a-z]+)(?:\/(.*))?$/s.exec(location.hash) || [];
+  const [, view = "", rest = ""] = /^#\/([a-z]+)(?:\/(.*)|\?.*)?$/s.exec(location.hash) || [];
   try {
     return { view: view || "overview", rest: decodeURIComponent(rest) };
   } catch {
     return { view: "overview", rest: "" };
   }
+}
+
+/** Change the address of the current view, which keeps its state, and focus the element with the ID `focus`. */
+function navigate(address, focus) {
+  history.pushState(null, "", address);
+  place = location.hash;
+  show({ focus });
 }
 
 async function load({ view, rest }) {
@@ -77,7 +89,14 @@ async function load({ view, rest }) {
     late = mine.said;
     return show();
   };
-  if (view === "overview") return overview(key, rest, () => { if (mine === state) show(); });
+  const reload = () => { if (mine === state) show(); };
+  if (view === "overview") return overviewPage(key, rest, reload, navigate);
+  if (view === "exports") return exportsList(rest, reload);
+  if (view === "export") return exportPage(rest);
+  if (view === "disclosures") return disclosuresPage(state, reload, navigate);
+  if (view === "stops") return stopsPage(rest, reload, navigate);
+  if (view === "assets") return assetsPage(rest, reload);
+  if (view === "attention") return attentionPage(key, rest, reload);
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
   if (view === "report") return report(state, again);
@@ -119,7 +138,7 @@ async function show({ focus = "" } = {}) {
     shown = seen;
     document.title = `${view.title} - Comity`;
     for (const link of nav.querySelectorAll("a")) {
-      const current = link.getAttribute("href") === `#/${route().view}`;
+      const current = link.getAttribute("href") === `#/${PARENT_VIEWS.get(route().view) ?? route().view}`;
       if (current) link.setAttribute("aria-current", "page");
       else link.removeAttribute("aria-current");
     }

@@ -1,75 +1,101 @@
-// The first page: the node's health, what is waiting, and the answers to a privacy officer's questions.
+// @ts-check
+// The Overview page: a few totals, a diagram of where data went, and what needs attention.
 
-import { command } from "./commands.js";
-import { codeName, el, facts, grouped, list, time } from "./dom.js";
-import { egressSection } from "./overview_egress.js";
-import { exportsSection } from "./overview_exports.js";
-import { stopsSection } from "./overview_stops.js";
-import { NAMED_MAX, assetLink, columnLink, labeledColumns, rows, section, storedData } from "./overview_tables.js";
-import { counted, row, withPeriod } from "./sentence.js";
-import { get } from "./server.js";
-import { withCode } from "./stored.js";
-import { PERIODS } from "./uses.js";
+import { listAttentionItems, listHealthProblems, listTroubledExports, renderAttention } from "./attention.js";
+import { linkToDisclosures } from "./disclosure_rows.js";
+import { el } from "./dom.js";
+import { renderFlows } from "./flow_diagram.js";
+import { loadOverview, renderHeading, renderPeriod } from "./overview_data.js";
+import { counted } from "./sentence.js";
 import { waitingFor } from "./waiting.js";
-import { badge } from "./words.js";
 
-const POLL_MS = 2_000;
-let poll;
+/** @import { Json, Navigate } from "./overview_data.js" */
 
-/** Render the overview for the last `days` days. `again` reloads it while a large node is still updating its data. */
-export async function overview(key, days, again) {
-  const [data, waits] = await Promise.all([get("/api/overview", days ? { days } : {}), waitingFor(key)]);
-  clearTimeout(poll);
-  if (data.is_refreshing) poll = setTimeout(again, POLL_MS);
-  const periods = PERIODS.filter(([count]) => count).map(([count, label]) => [count === data.days ? el("strong", {}, label) : el("a", { href: `#/overview/${count}`, id: `days-${count}` }, label), " "]);
+/** @type {(key: unknown, days: string, reload: () => void, navigate: Navigate) => Promise<Json>} */
+export async function overviewPage(key, days, reload, navigate) {
+  const [data, waits] = await Promise.all([loadOverview(days, reload), waitingFor(key)]);
+  const period = renderPeriod(data, (chosen) => `#/overview/${chosen}`, navigate);
+  const attention = renderAttention(data, listAttentionItems(data, waits));
+  const questions = [
+    el("a", { href: linkToDisclosures({ days: data.days }) }, "Who received what, and who allowed it?"),
+    el("a", { href: `#/exports/${data.days}` }, "Which exports exist, and what is in them?"),
+    el("a", { href: `#/assets/${data.days}` }, "Where does a column come from?"),
+  ];
   return {
     title: "Overview",
     count: waits.count,
     data: { data, waits: { ...waits.said, now: 0 } },
     content: [
-      el("h1", { id: "title", tabindex: "-1" }, `Overview of ${data.member}`),
-      el("section", { class: "card", id: "state" }, facts(["Your node", health(data)], ["Waiting", waiting(waits, data.coalitions)])),
-      el("p", { class: "actions" }, "Show ", periods),
-      data.as_of ? el("p", { class: "quiet", id: "as-of" }, "These tables are from ", time(data.as_of), ". ", data.is_refreshing && badge("marked", "updating")) : null,
-      egressSection(data),
-      exportsSection(data),
-      stopsSection(data),
-      assetsSection(data),
+      renderHeading("Overview", data, renderSearch(), period),
+      el("div", { class: "totals" }, renderTotals(data)),
+      el("div", { class: "panels" }, renderFlows(data), attention),
+      el("p", { class: "actions questions" }, questions),
     ],
   };
 }
 
-function assetsSection(data) {
-  const cells = (entry) => [assetLink(data, entry.asset), entry.classes.join(", ") || "none", labeledColumns(`asset-${entry.asset}`, entry, columnLink(entry.asset, entry.partition)), storedData(entry, "asset")];
-  return section(
-    "assets",
-    "Your assets",
-    el("p", {}, data.assets_count ? [`Your node has records for ${counted(data.assets_count, "asset")}`, data.classes.length ? [". By class: ", row(data.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no records for your organization's assets yet."),
-    rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns", "Stored data"], data.assets.map(cells), data.assets_count),
-    data.assets_count ? el("p", { class: "quiet" }, "Each row describes the latest version of an asset, or its last partition if it is partitioned. “Possible PII” marks unclassified columns whose names suggest personal data. This check can miss some PII. To see where any column comes from, enter ", el("code", {}, "ASSET.COLUMN"), " on the Why tab.") : null,
-  );
+function renderSearch() {
+  const label = "Find an asset, asset.column, or run";
+  const input = el("input", {
+    id: "find",
+    type: "search",
+    required: true,
+    placeholder: label,
+    "aria-label": label,
+  });
+  // An update replaces the page, so keep what the reader has typed.
+  input.value = /** @type {HTMLInputElement | null} */ (document.getElementById("find"))?.value ?? "";
+  /** @param {Event} event */
+  const submit = (event) => {
+    event.preventDefault();
+    location.hash = `#/why/${encodeURIComponent(input.value.trim())}`;
+  };
+  return el("form", { role: "search", on: { submit } }, input);
 }
 
-function health({ coalitions, audit_mode: patterns, stored_data_problems: storedDataProblems }) {
-  const problems = [...new Map([...coalitions.flatMap((each) => each.problems), ...storedDataProblems].map((problem) => [problem.sentence, problem])).values()];
+/** @param {Json} data */
+function renderTotals(data) {
+  const { blocked = 0, failed = 0 } = data.stopped_totals;
+  const problems = listHealthProblems(data).length;
+  const health = problems ? counted(problems, "problem") : "Healthy";
+  const troubled = `${counted(listTroubledExports(data).length, "needs", "need")} attention`;
+  const stops = blocked + failed + data.refused_count;
+  const refused = `${data.refused_count.toLocaleString()} refused by vote`;
+  const mode = data.audit_mode.length ? "Audit mode is on" : "Audit mode is off";
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, withCode(withPeriod(problem.sentence)), " ", problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " Your node is voting and has detected no problems with itself or its partners."),
-    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". Run ", command("comity audit-mode report"), " to see what the rules would do, or ", command("comity audit-mode end ASSET"), " to enforce them.") : null,
-    el("p", { class: "quiet" }, "To check the node's keys and settings as well, run ", el("code", {}, "comity node doctor"), "."),
+    renderTotal("exports", `#/exports/${data.days}`, "Exports", data.exports_count, troubled),
+    renderRecipientTotal(data),
+    renderTotal("stops", `#/stops/${data.days}`, "Blocked or failed", stops, refused),
+    renderTotal("assets", `#/assets/${data.days}`, "Assets", data.assets_count, "with records"),
+    renderTotal("node", `#/attention/${data.days}`, "Node", health, mode),
   ];
 }
 
-function waiting({ said: { rows: listed, count }, yours: { length: yours } }, coalitions) {
-  const kind = ({ version, needs }) => (version || needs.some((each) => each.code.startsWith("copy_")) ? "result" : needs.some((each) => each.code === "code_review") ? "review" : "step");
-  const kinds = grouped(listed, kind);
+/**
+ * Count the named recipients of personal data, and say if the records allow for more.
+ * @param {Json} data
+ */
+function renderRecipientTotal(data) {
+  /** @type {Json[]} */
+  const rows = data.disclosures.filter((/** @type {Json} */ row) => row.personal !== "none");
+  const known = rows.filter((row) => row.recipient && row.is_confirmed && row.personal !== "unknown");
+  const count = new Set(known.map((row) => row.recipient)).size;
+  const unmasked = new Set(known.filter((row) => row.personal === "unmasked").map((row) => row.recipient))
+    .size;
+  const isPartial = data.unenforced.length > 0 || data.disclosures_count > data.disclosures.length;
+  const mayBeMore = isPartial || known.length < rows.length || known.some((row) => row.recipient === "*");
+  const value = mayBeMore ? (count ? `${count} or more` : "Unknown") : count;
+  const note = count ? `${unmasked}${mayBeMore ? " or more" : ""} unmasked` : "None recorded by name";
+  const address = linkToDisclosures({ days: data.days, personal: "possible" });
+  return renderTotal("recipients", address, "Recipients of personal data", value, note);
+}
+
+/** @type {(name: string, href: string, label: string, value: string | number, note: string) => Node} */
+function renderTotal(name, href, label, value, note) {
   const parts = [
-    [kinds.get("step")?.length, "step", "steps"],
-    [kinds.get("review")?.length, "step awaiting code review", "steps awaiting code review"],
-    [kinds.get("result")?.length, "result awaiting approval", listed.some((each) => each.needs.some((need) => need.parameters?.more)) ? "or more results awaiting approval" : "results awaiting approval"],
-    [count - listed.length, "other request"],
-    ...coalitions.map(({ name, changes }) => [changes, `proposed change to the coalition ${name}`, `proposed changes to the coalition ${name}`]),
-    ...coalitions.map(({ name, wrong }) => [wrong, `problem with your data in ${name}`, `problems with your data in ${name}`]),
-  ].filter(([number]) => number > 0);
-  if (!parts.length) return "Nothing is waiting.";
-  return [el("p", {}, row(parts.map((each) => counted(...each))), "."), el("p", { class: "actions" }, el("a", { class: yours ? "button primary" : "button", href: "#/waiting", id: "to-waiting" }, yours ? `Respond to ${counted(yours, "request")}` : "View waiting requests"))];
+    el("span", {}, label),
+    el("b", {}, value.toLocaleString()),
+    el("span", { class: "quiet" }, note),
+  ];
+  return el("a", { class: "card", id: `total-${name}`, href }, parts);
 }

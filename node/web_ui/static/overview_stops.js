@@ -1,7 +1,7 @@
 // The overview's answer to whether anything was refused, was blocked, or failed.
 
 import { codeName, el, folded, list, time } from "./dom.js";
-import { OPEN_MAX, assetName, foldedRow, rows, section } from "./overview_tables.js";
+import { OPEN_MAX, assetName, foldedRow, rows } from "./overview_tables.js";
 import { counted, made } from "./sentence.js";
 import { withCode } from "./stored.js";
 import { badge, because } from "./words.js";
@@ -18,20 +18,20 @@ export function stopsSection(data) {
   const { blocked = 0, failed = 0 } = data.stopped_totals;
   const refusals = data.refused.map((entry) => [el("a", { href: `#/why/${entry.decision}` }, entry.slots.length ? made(entry.slots, entry.member) : "a request unknown to your node"), ` from ${entry.member}, `, time(entry.t), because({ ...entry, standing: "refused", needs: [] })]);
   const rest = refusals.slice(OPEN_MAX);
-  return section(
-    "refused",
-    "Was anything blocked, or did anything fail?",
+  return el(
+    "section",
+    { class: "card", id: "refused" },
     el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "block")}, ${counted(failed, "failure")}, and ${counted(data.refused_count, "request")} refused by vote.`),
     Object.entries({ blocked: "Blocked", failed: "Failed" }).map(([status, title]) => {
       const cells = data.stopped.filter((entry) => entry.status === status).map((entry, index) => [outputs(data, entry, `${status}-${index}`), outcome(entry), causes(entry)]);
-      return cells.length > 0 && [el("h3", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why"], cells, cells.length)];
+      return cells.length > 0 && [el("h2", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why"], cells, cells.length)];
     }),
     data.stopped_count > data.stopped.length ? el("p", {}, `Additional rows not shown: ${(data.stopped_count - data.stopped.length).toLocaleString()}.`) : null,
-    refusals.length ? el("h3", {}, "Refused by vote") : null,
+    refusals.length ? el("h2", {}, "Refused by vote") : null,
     list(refusals.slice(0, OPEN_MAX)),
     rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
     data.refused_count > refusals.length ? el("p", {}, `Showing ${refusals.length} of the most recent. The audit report lists all of them.`) : null,
-    el("p", { class: "quiet" }, "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed, couldn't reach your node, or gave up waiting for an approval, and stops from before Comity 0.7.0. The Agents tab lists agents' rejected queries."),
+    folded("limits", "About this list", "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed, couldn't reach your node, or gave up waiting for an approval, and stops from before Comity 0.7.0. The Agents tab lists agents' rejected queries."),
   );
 }
 

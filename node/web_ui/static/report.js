@@ -34,7 +34,7 @@ export async function report(state, again) {
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Audit report"),
       el("p", { class: "lead" }, "Download a signed report of your node's decisions in the coalition ", codeName(coalition), ". An auditor can verify the ZIP file offline with ", el("code", {}, "comity verify"), "."),
-      coalitions > 1 ? el("p", { class: "warning", id: "other-reports" }, "Your node has separate records for each group of partners, and deliveries appear only in that group's report. For a complete answer, select each name in the menu at the top, and download its report too.") : null,
+      coalitions > 1 ? el("p", { class: "warning", id: "other-reports" }, "Your node has separate records for each group of partners, and deliveries appear only in that group's report. For a complete answer, select each name in the navigation menu, and download its report too.") : null,
       state.said ? el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, state.said) : null,
       el("form", { class: "card", on: { submit } }, day("since", "First day (UTC)"), day("until", "Last day (UTC)"), el("p", {}, "The report's HTML page and tables do not identify individuals. However, the proofs included in the file contain people's names and any reasons they entered."), el("p", { class: "actions" }, el("button", { id: "report", class: "primary", disabled: state.busy }, "Download"))),
     ],

@@ -49,8 +49,9 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
     def look(page: Page) -> None:
         page.goto(link)
         # The first page has the data sets of one coalition, and the request of the other.
-        page.locator("#assets", has_text="secret_patients").wait_for()
         assert "1 step." in page.inner_text("#state")
+        page.click("#total-assets")
+        page.locator("#assets", has_text="secret_patients").wait_for()
         navigate_to(page, "Waiting")
         page.locator("main", has_text="in the coalition study").wait_for()
         page.locator("#coalition option", has_text="study (1 waiting)").wait_for(state="attached")

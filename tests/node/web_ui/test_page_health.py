@@ -26,8 +26,10 @@ async def test_long_expired_token_is_shown_as_problem_with_renew_command(place, 
         def overview(page):
             navigate_to(page, "Overview")
             page.get_by_text("the token for worker etl-1 expired on").wait_for()
+            assert "Healthy" not in page.inner_text("#total-node")
+            page.click("#to-attention")
+            page.locator("#attention li", has_text="etl-1").locator("summary").click()
             return page.inner_text("main")
 
         text = await screen.run_in_first_tab(overview)
     assert "comity renew " in text
-    assert "healthy" not in text

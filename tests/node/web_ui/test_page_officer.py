@@ -29,8 +29,8 @@ ADDRESS = "ada@mail.example"
 MENU = """() => {
   const boxes = [...document.querySelectorAll("header .name, nav > *")].map((part) => part.getBoundingClientRect());
   const shown = boxes.filter((box) => box.width);
-  const isOneLine = Math.max(...shown.map((box) => box.top)) < Math.min(...shown.map((box) => box.bottom));
-  return [isOneLine, shown.every((box) => box.left >= 0 && box.right <= innerWidth && box.height < 50)];
+  const isBesideContent = shown.every((box) => box.right <= document.querySelector("main").offsetLeft);
+  return [isBesideContent, shown.every((box) => box.left >= 0 && box.bottom <= innerHeight)];
 }"""
 FULL_MENU = """() => {
   const choice = document.getElementById("coalition");
@@ -73,7 +73,7 @@ async def test_shows_why_write_was_blocked_for_its_values(place: Path, screen) -
         assert screen.errors == []
 
 
-async def test_menu_fits_on_one_line_at_laptop_width(screen, alone) -> None:
+async def test_menu_fits_in_the_sidebar_at_laptop_width(screen, alone) -> None:
     await log_in(screen, alone)
 
     def measure(page: Page) -> list[list[bool]]:

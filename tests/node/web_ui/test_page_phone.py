@@ -65,14 +65,18 @@ class Visit:
 
     def read(self, page: Page) -> None:
         self.follow(page, "nav [href='#/overview']", "Overview")
-        assert f"{SOUTH}\nReceived a copy" in page.inner_text("#left")
+        assert f"released to {SOUTH}" in page.inner_text("#flows")
         assert "1 step." in page.inner_text("#state")
-        page.locator("#left td:first-child a").focus()
+        page.locator("#to-disclosures").focus()
 
     def go_on(self, page: Page) -> None:
-        page.locator("#refused a").wait_for()
-        assert page.locator("#left a:focus").count() == 1, "an update has taken the focus"
-        self.follow(page, "#left td:first-child a", "Uses")
+        page.locator("#total-stops", has_text="1 refused").wait_for()
+        assert page.locator("#to-disclosures:focus").count() == 1, "an update has taken the focus"
+        self.follow(page, "#total-stops", "Blocked")
+        self.follow(page, "nav [href='#/disclosures']", "Disclosures")
+        page.locator(".toggle", has_text=SOUTH).press("Enter")
+        self.check(page, ".details:visible:has-text('Received a copy')")
+        self.follow(page, ".disclosure a", "Uses")
         self.follow(page, "nav [href='#/decided']", "Decisions")
         self.follow(page, "main h2 a", "Why")
         page.evaluate("location.hash = '#/lineage/released'")

@@ -48,7 +48,7 @@ COLOURS = 96
 """Of a picture of text on a few grounds: with all of them it is three times as large and looks the same."""
 BYTES_MAX = 100_000
 """Of one picture: it travels with the repository."""
-WIDE: dict[str, Any] = {"viewport": {"width": 960, "height": 400}}
+WIDE: dict[str, Any] = {"viewport": {"width": 1_100, "height": 500}}
 NARROW: dict[str, Any] = {"viewport": {"width": 360, "height": 740}}
 
 
@@ -163,7 +163,10 @@ async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, alb
             )
             await houses[NORTH].call_api(lambda client: client.check_release(copy))
             await screen.run_in_first_tab(lambda page: navigate_to(page, "Overview"))
-            await take(screen, album, "page-overview", **WIDE)
+            await take(screen, album, "page-overview", viewport={"width": 1_280, "height": 500})
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Disclosures"))
+            await screen.run_in_first_tab(lambda page: page.locator(".toggle", has_text=SOUTH).first.click())
+            await take(screen, album, "page-disclosures")
             await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
             await take(screen, album, "page-decided", **WIDE)
             await screen.run_in_first_tab(

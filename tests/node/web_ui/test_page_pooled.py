@@ -119,7 +119,9 @@ async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study,
             open_question(page)
         assert ("icu" in page.inner_text("#given"), "burns" in details.value.text()) == (True, False)
         navigate_to(page, "Overview")
-        assert page.locator("#left tbody tr").count() == 1
+        assert "_answers" not in page.inner_text("main")
+        navigate_to(page, "Disclosures")
+        assert page.locator(".disclosure").count() == 1
         assert "_answers" not in page.inner_text("main")
 
         enter(page, institute)

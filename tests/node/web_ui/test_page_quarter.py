@@ -155,40 +155,49 @@ def capture(page, name):
         page.screenshot(path=Path(folder) / f"quarter-{name}.png", full_page=True)
 
 
+def read_details(page, recipient, asset):
+    """Expand the row of a recipient and an asset, and return its text and the text of its details."""
+    row = page.locator(".disclosure", has=page.locator(".toggle", has_text=recipient), has_text=asset)
+    row.locator(".toggle").click()
+    return [" ".join(part.inner_text().split()) for part in (row, row.locator("+ .details"))]
+
+
 def check_what_left(page):
-    (_, recipient, data, allowed), (_, first_recipient, first_data, first_allowed) = read_rows(
-        page, "#left", "newsletter"
-    )
-    assert first_recipient.startswith(f"{VENDOR} declared")
-    assert recipient.startswith("Survey Ltd declared")
-    assert first_data.startswith("contact personal")
-    assert ("masked" in first_data, "masked" in data) == (False, True)
-    for text, version in ((first_allowed, 0), (allowed, 1)):
+    page.click("#to-disclosures")
+    first_row, first = read_details(page, VENDOR, "newsletter")
+    row, latest = read_details(page, "Survey Ltd", "newsletter")
+    assert ("Declared" in first_row, "Declared" in row) == (True, True)
+    assert ("unmasked contact" in first_row, "replaced contact" in row) == (True, True)
+    assert "contact personal" in first
+    assert ("masked" in first, "masked" in latest) == (False, True)
+    for text, version in ((first, 0), (latest, 1)):
         assert all(part in text for part in (f"version {version}", f"signed by {NORTH}", "operator/officer"))
-    ((_, _, data, allowed),) = (row for row in read_rows(page, "#left", "released") if "copy" in row[1])
-    assert ("pseudonymized" in data, "email" in data) == (True, False)
-    assert f"signed by {INSTITUTE} and {NORTH}" in allowed
-    assert read_rows(page, "#left", "feedback") == []
-    assert "billing" in page.inner_text("#left .warning")
-    page.locator("#left tr", has_text="Received a copy").locator("a").first.click()
+    _, copy = read_details(page, INSTITUTE, "released")
+    assert ("pseudonymized" in copy, "email" in copy) == (True, False)
+    assert f"signed by {INSTITUTE} and {NORTH}" in copy
+    assert "feedback" not in page.inner_text("#disclosures")
+    assert "billing" in page.inner_text("main .warning")
+    capture(page, "disclosures")
+    page.locator(".disclosure", has_text="Received a copy").locator("a").first.click()
     assert f"{INSTITUTE} fetched 2 tables" in page.inner_text("[id^=fetches]")
     capture(page, "uses")
-    page.go_back()
 
 
 def check_exports(page):
-    page.locator("#exports").wait_for()
-    ((billing,), (newsletter,), (released,)) = (
-        read_rows(page, "#exports", name) for name in ("billing", "newsletter", "released")
+    page.click("#total-exports")
+    page.locator("h1", has_text="Exports").wait_for()
+    billing, newsletter, registry, released = (
+        page.locator("main tbody tr", has_text=name).inner_text()
+        for name in ("billing", "newsletter", "registry", "released")
     )
-    assert billing[1].startswith("ward recorded")
-    assert ("audit mode" in billing[3], "audit mode" in released[3]) == (True, False)
-    assert "out of date" in read_rows(page, "#exports", "registry")[0][3]
-    assert "out of date" not in released[3]
-    assert "changed outside Comity" in newsletter[3]
+    assert ("may be overwritten" in billing, "may be overwritten" in released) == (True, False)
+    assert ("out of date" in registry, "out of date" in released) == (True, False)
+    assert "changed outside Comity" in newsletter
 
 
 def check_stops(page):
+    page.click("#total-stops")
+    page.locator("#refused").wait_for()
     ((_, blocked, cause),), ((_, failed, _),) = (
         read_rows(page, "#refused", name) for name in ("feedback", "forecast")
     )
@@ -198,7 +207,8 @@ def check_stops(page):
 
 
 def check_column_path(page):
-    page.locator("#exports tr", has_text="newsletter").get_by_role("link", name="contact").click()
+    page.click("#total-assets")
+    page.locator("#assets tr", has_text="newsletter").get_by_role("link", name="contact").click()
     page.locator("#column-2").wait_for(state="attached")
     text = page.locator("main").text_content()
     assert all(
@@ -210,16 +220,16 @@ def check_column_path(page):
 async def test_officer_answers_four_questions_within_two_clicks(north, screen):
     def visit(page):
         page.goto(north.comity("page")["link"])
-        page.locator("#left").wait_for()
+        page.locator("#flows").wait_for()
         assert VENDOR not in page.inner_text("main")
-        page.click("#days-92")
-        page.locator("#days-30").wait_for()
+        page.select_option("#days", "92")
+        page.locator("#flows", has_text=VENDOR).wait_for()
         capture(page, "overview")
-        assert "@mail.example" not in page.content()
         for check in (check_what_left, check_exports, check_stops, check_column_path):
             check(page)
-        page.go_back()
-        page.locator("#left").wait_for()
+            assert "@mail.example" not in page.content()
+            page.evaluate("location.hash = '#/overview/92'")
+            page.locator("#flows").wait_for()
         assert find_accessibility_violations(page, PHONE_SCREENS) == []
 
     await screen.run_in_first_tab(visit)
