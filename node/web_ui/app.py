@@ -29,6 +29,7 @@ from comity.node.api.context import (
     build_json_response,
     fetch_lineage,
     parse_record_id,
+    run_generator_incrementally,
 )
 from comity.node.api.http_server import open_port, serve
 from comity.node.api.operations import OperationGroup
@@ -55,6 +56,7 @@ from comity.node.web_ui.asset_uses import build_uses_view
 from comity.node.web_ui.column_path import build_column_view
 from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
+from comity.node.web_ui.export_columns import build_column_rows
 from comity.node.web_ui.login_flow import OidcLoginFlow
 from comity.node.web_ui.overview import PERIODS, OverviewBuilder
 from comity.node.web_ui.pooled_queries import build_pooled_query_routes
@@ -345,6 +347,11 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
         await require_in_coalition(name)
         await service.fetch_missing_records(partial(page_views.find_missing_votes, core, name), FETCH_S)
         return build_json_response(await service.call(page_views.build_explanation_view, core, name))
+
+    @router.get("/export")
+    async def list_export_columns(name: Name, partition: Name = "") -> Response:
+        rows = build_column_rows(core, name, partition)
+        return build_json_response(await run_generator_incrementally(service, rows))
 
     @router.get("/lineage")
     async def get_lineage(name: Name) -> Response:

@@ -10,6 +10,7 @@ from comity.node.client.export_responses import ExportState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.exports import build_review_command
 from comity.node.derived_state.inspections import find_asset_inspection
 from comity.node.store.head_names import build_head_name
@@ -37,6 +38,7 @@ class LatestVersion(NamedTuple):
     at: int
     contents: Contents
     summary: dict[str, Any]
+    destination: str
 
 
 def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str, LatestVersion]]:
@@ -66,7 +68,10 @@ def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str
                     "partition": head.partition,
                     **describe_columns(core, asset, contents),
                 }
-                versions[asset] = LatestVersion(*position, row.at, contents, summary)
+                body = row.read_body(MaterializationRecord)
+                route = find_route(core, body.intent) if body else None
+                destination = route.destination if route else ""
+                versions[asset] = LatestVersion(*position, row.at, contents, summary, destination)
     return versions
 
 
@@ -118,7 +123,7 @@ def build_export_rows(
 
 def _describe_recorded_columns(version: LatestVersion) -> dict[str, Any]:
     names = list(map(unescape_column_name, version.contents.columns))
-    return {**version.summary, "names": names, "at": version.at}
+    return {**version.summary, "names": names, "at": version.at, "destination": version.destination}
 
 
 def _describe_export_rule(core: CoalitionCore, export: ExportState) -> dict[str, Any]:

@@ -6,7 +6,8 @@ import { attentionPage } from "./attention.js";
 import { showing } from "./commands.js";
 import { disclosuresPage } from "./disclosures.js";
 import { el, replace } from "./dom.js";
-import { exportPage, exportsList } from "./exports.js";
+import { exportPage } from "./export_page.js";
+import { exportsList } from "./exports.js";
 import { key as keyView } from "./key.js";
 import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
@@ -92,7 +93,7 @@ async function load({ view, rest }) {
   const reload = () => { if (mine === state) show(); };
   if (view === "overview") return overviewPage(key, rest, reload, navigate);
   if (view === "exports") return exportsList(rest, reload);
-  if (view === "export") return exportPage(rest);
+  if (view === "export") return exportPage(rest, reload);
   if (view === "disclosures") return disclosuresPage(state, reload, navigate);
   if (view === "stops") return stopsPage(rest, reload, navigate);
   if (view === "assets") return assetsPage(rest, reload);

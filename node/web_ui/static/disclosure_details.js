@@ -9,7 +9,7 @@ import { row, subject } from "./sentence.js";
 /** @import { Json } from "./overview_data.js" */
 
 /** @type {Record<string, string>} */
-const WITHOUT_COLUMNS = { answer: "aggregates only", agent: "see the request", effect: "unknown" };
+const WITHOUT_COLUMNS = { answer: "aggregates only", agent: "not listed in the record", effect: "unknown" };
 /** @type {Record<string, string>} */
 const GRANTS = {
   added: "added to the share",
@@ -46,7 +46,8 @@ function describeEvent(data, detail) {
 
 /** @type {(data: Json, detail: Json, key: string) => unknown} */
 function describeColumns(data, detail, key) {
-  if (detail.how in WITHOUT_COLUMNS) return WITHOUT_COLUMNS[detail.how];
+  const isListed = detail.how === "agent" && detail.columns > 0;
+  if (detail.how in WITHOUT_COLUMNS && !isListed) return WITHOUT_COLUMNS[detail.how];
   const source = detail.read_from && assetName(data, detail.read_from);
   return [
     source && el("div", {}, "Comity didn't see what was sent. The step read ", source, ":"),

@@ -1,19 +1,81 @@
 // @ts-check
-// The list of exports.
+// The list of exports, with search and paging. The node sorts those that need attention first.
 
-import { el } from "./dom.js";
-import { get } from "./server.js";
+import { el, replace, table, time, visible } from "./dom.js";
+import { renderStatus } from "./export_page.js";
+import { loadOverview, renderHeading, shortenAsset } from "./overview_data.js";
+import { assetName, labeledColumns } from "./overview_tables.js";
+import { counted } from "./sentence.js";
 
-/**
- * @param {string} days
- * @param {() => void} _again
- */
-export async function exportsList(days, _again) {
-  const data = await get("/api/overview", days ? { days } : {});
-  return { title: "Exports", data, content: el("h1", { id: "title", tabindex: "-1" }, "Exports") };
+/** @import { Json } from "./overview_data.js" */
+
+const PAGE_ROWS = 20;
+const HEADS = ["Export", "Columns", "PII and classified columns", "Status", "Last recorded"];
+/** The search and the page number, which survive live updates. */
+const position = { search: "", page: 0 };
+
+/** @type {(days: string, reload: () => void) => Promise<Json>} */
+export async function exportsList(days, reload) {
+  const data = await loadOverview(days, reload);
+  const results = el("section", { class: "card" });
+  const label = "Find an export or column";
+  const search = el("input", {
+    id: "export-search",
+    type: "search",
+    placeholder: label,
+    "aria-label": label,
+  });
+  const draw = () => replace(results, renderResults(data, draw));
+  search.value = position.search;
+  search.addEventListener("input", () => {
+    Object.assign(position, { search: search.value, page: 0 });
+    draw();
+  });
+  results.append(el("div", {}, renderResults(data, draw)));
+  return {
+    title: "Exports",
+    data,
+    content: [renderHeading("Exports", data, search), results],
+  };
 }
 
-/** @param {string} asset */
-export async function exportPage(asset) {
-  return { title: asset, data: {}, content: el("h1", { id: "title", tabindex: "-1" }, asset) };
+/** @type {(data: Json, draw: () => void) => unknown} */
+function renderResults(data, draw) {
+  if (!data.exports.length) return "Your node knows of no exports. An export appears once its step has run.";
+  /** @type {Json[]} */
+  const matches = data.exports.filter((/** @type {Json} */ { asset, recorded }) => {
+    const text = visible([shortenAsset(data, asset), ...(recorded?.names ?? [])].join(" "));
+    return text.toLowerCase().includes(position.search.trim().toLowerCase());
+  });
+  const pages = Math.max(1, Math.ceil(matches.length / PAGE_ROWS));
+  const page = Math.min(position.page, pages - 1);
+  /** @type {(label: string, target: number) => Node} */
+  const renderButton = (label, target) => {
+    const click = () => {
+      position.page = target;
+      draw();
+    };
+    return el(
+      "button",
+      { id: `exports-${label}`, disabled: target < 0 || target >= pages, on: { click } },
+      label,
+    );
+  };
+  const rows = matches
+    .slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS)
+    .map((entry) => [
+      el("a", { href: `#/export/${encodeURIComponent(entry.asset)}` }, assetName(data, entry.asset)),
+      entry.recorded?.columns || "Unknown",
+      entry.recorded?.columns ? labeledColumns(entry.asset, { ...entry.recorded, names: [] }) : "Unknown",
+      renderStatus(entry),
+      entry.recorded ? time(entry.recorded.at) : "No record",
+    ]);
+  const omitted = data.exports_count - data.exports.length;
+  const summary = `${counted(matches.length, "export")}, page ${page + 1} of ${pages}`;
+  const buttons = pages > 1 && [renderButton("Previous", page - 1), renderButton("Next", page + 1)];
+  return [
+    table("exports", "Exports", HEADS, rows, { stacks: true }),
+    el("p", { class: "actions" }, el("span", { role: "status" }, summary), buttons),
+    omitted > 0 && el("p", {}, `Not listed or searched: ${counted(omitted, "other export")}.`),
+  ];
 }

@@ -31,7 +31,7 @@ export async function assetsPage(days, reload) {
     assetLink(data, entry.asset),
     entry.classes.join(", ") || "none",
     labeledColumns(`asset-${entry.asset}`, entry, columnLink(entry.asset, entry.partition)),
-    storedData(entry, "asset"),
+    storedData(entry),
   ]);
   const classes = data.classes.map((/** @type {[string, number]} */ [name, count]) => [
     codeName(name),

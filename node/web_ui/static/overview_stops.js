@@ -9,6 +9,7 @@ import { badge, because } from "./words.js";
 const STAGES = {
   check: "by a check outside the vote",
   vote: "by a vote that allowed the step's other outputs",
+  wait: "when it gave up waiting for an approval or a quorum",
   step: "after the vote, according to the step's own report",
   copy: "from being copied to a partner, after it was written",
   unlisted: "on days with too many different stops to list",
@@ -31,7 +32,7 @@ export function stopsSection(data) {
     list(refusals.slice(0, OPEN_MAX)),
     rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
     data.refused_count > refusals.length ? el("p", {}, `Showing ${refusals.length} of the most recent. The audit report lists all of them.`) : null,
-    folded("limits", "About this list", "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed, couldn't reach your node, or gave up waiting for an approval, and stops from before Comity 0.7.0. The Agents tab lists agents' rejected queries."),
+    folded("limits", "About this list", "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed or couldn't reach your node, and stops from before Comity 0.7.0. If a step gave up waiting, its request stays open for a rerun until it expires. The Agents tab lists agents' rejected queries."),
   );
 }
 

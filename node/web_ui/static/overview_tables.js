@@ -9,9 +9,7 @@ import { badge } from "./words.js";
 
 export const OPEN_MAX = 8; // rows of a table before the folded ones
 export const NAMED_MAX = 8;
-const INVALID = { barred: "out of date after a withdrawal", marked: "tainted", quarantined: "quarantined", rolled_back: "latest version rolled back" };
 
-export const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
 export const assetName = ({ member }, asset) => codeName(asset.startsWith(`${member}/`) ? asset.slice(member.length + 1) : asset);
 export const assetLink = (data, asset) => el("a", { href: usesOf(asset, data.days) }, assetName(data, asset));
 
@@ -41,13 +39,12 @@ export function labeledColumns(key, { classed, replaced, guessed, names = [], co
   return groups.map(([label, members]) => el("div", {}, foldedRow(`${key}-${label}`, members.map((name) => renderName(name))), label && [" ", badge("marked", label)]));
 }
 
-/** Render an asset's warnings and latest inspection. The reason for a gap, such as audit mode, is never folded. */
-export function storedData({ asset, warnings, inspection, is_in_audit_mode: isInAuditMode, invalid = [] }, key) {
+/** Render an asset's warnings and latest inspection. */
+export function storedData({ asset, warnings, inspection, is_in_audit_mode: isInAuditMode }) {
   return [
-    invalid.map((state) => el("div", {}, badge("refuse", INVALID[state]))),
     isInAuditMode ? el("div", {}, badge("refuse", "audit mode"), " Rules are not enforced.") : null,
-    warnings.filter(({ code }) => code !== "inspection_failed").map(({ code, message }) => el("div", {}, warningBadge(code), key === "export" && ["gap", "no_record"].includes(code) && [" ", el("bdi", {}, message)])),
+    warnings.filter(({ code }) => code !== "inspection_failed").map(({ code }) => el("div", {}, warningBadge(code))),
     inspection ? el("div", {}, inspected(inspection.worst, inspection.partitions)) : warnings.length ? null : el("div", { class: "quiet" }, "not inspected"),
-    warnings.length ? folded(`stored-${key}-${asset}`, "Details", warningList(warnings)) : null,
+    warnings.length ? folded(`stored-${asset}`, "Details", warningList(warnings)) : null,
   ];
 }

@@ -95,7 +95,9 @@ const isOfCopy = (row) => row.codes.some((code) => code.startsWith("copy_"));
 /** A step or a copy that was stopped without a decision of the members, with the message that `comity why` prints. */
 function stoppedCard(row, reasons, i) {
   const copy = "has_copy" in row ? "Your node is withholding a version that has already been written" : "A copy for partners was withheld";
-  const step = row.step ? ["Step ", codeName(row.step), row.codes.includes("input_restricted") ? " failed" : " was stopped"] : "The run was refused before its first step";
+  const hasGivenUp = row.codes.includes("gave_up_waiting");
+  const outcome = hasGivenUp ? " gave up waiting" : row.codes.includes("input_restricted") ? " failed" : " was stopped";
+  const step = row.step ? ["Step ", codeName(row.step), outcome] : hasGivenUp ? ["A step", outcome] : "The run was refused before its first step";
   return el(
     "article",
     { class: "card stopped" },

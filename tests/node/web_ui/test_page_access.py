@@ -300,6 +300,7 @@ async def test_api_requires_session(alone):
         "/api/waiting",
         "/api/decided",
         "/api/why?name=x",
+        "/api/export?name=x",
         f"/api/intents/{'0' * 64}",
         f"/api/key?key={'0' * 64}",
         "/api/events",

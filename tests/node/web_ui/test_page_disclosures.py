@@ -1,4 +1,4 @@
-"""Tests the Overview and Disclosures pages in a real browser, with few exports and with many.
+"""Tests the Overview, Exports, export, and Disclosures pages in a real browser, with few exports and with many.
 
 To save screenshots, set `COMITY_OFFICER_PICTURES` to a directory.
 """
@@ -17,6 +17,7 @@ from web_ui_actions import enable_web_ui, navigate_to
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 FORMULA = '=SUM(1;-2), "@x" <img src=x>'
+COLUMNS = ["city", "ward"]
 DESKTOP = {"width": 1_280, "height": 800}
 PHONE = {"width": 360, "height": 740}
 SCREENS = ((1_280, "light"), (1_280, "dark"), (320, "light"))
@@ -31,9 +32,9 @@ def exporter(request):
         enable_web_ui(NodeDirectory(north.home))
         entries = {"*/survey": f"outgoing\ndeclared_recipient = '{FORMULA}'", "*/out/*": "outgoing"}
         here.create_coalition("home", [north], build_policy_toml(entries))
-        north.make("survey")
+        north.make("survey", columns=COLUMNS)
         for number in range(1, request.param):
-            north.make(f"out/table_{number}")
+            north.make(f"out/table_{number}", columns=COLUMNS)
         yield north, request.param
 
 
@@ -78,6 +79,34 @@ async def test_overview_fits_on_one_screen_and_counts_what_it_omits(exporter, sc
         page.fill("#find", "survey")
         page.press("#find", "Enter")
         page.wait_for_url("**/#/why/survey")
+
+    await screen.run_in_first_tab(visit)
+    assert screen.errors == []
+
+
+async def test_exports_are_paged_and_searched_and_lead_to_their_columns(exporter, screen):
+    north, count = exporter
+
+    def visit(page):
+        open_overview(page, north)
+        navigate_to(page, "Exports")
+        links = page.locator("#exports a")
+        first_page = links.all_inner_texts()
+        assert len(first_page) == min(count, 20)
+        check_appearance(page, f"exports-{count}")
+        if count > 20:
+            page.click("#exports-Next")
+            assert len(set(links.all_inner_texts()) - set(first_page)) == 20
+        page.fill("#export-search", "SURV")
+        assert links.all_inner_texts() == ["survey"]
+        links.click()
+        page.locator("#export-columns").wait_for()
+        assert page.locator("#export-columns td:first-child").all_inner_texts() == COLUMNS
+        assert page.locator("main details[open]").count() == 0
+        check_appearance(page, f"export-{count}")
+        page.evaluate("location.hash = '#/export/missing'")
+        page.locator("h1", has_text="missing").wait_for()
+        assert page.locator("#export-columns").count() == 0
 
     await screen.run_in_first_tab(visit)
     assert screen.errors == []

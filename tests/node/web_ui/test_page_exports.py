@@ -1,7 +1,8 @@
-"""Tests the exports section of the web UI's overview, in a real browser."""
+"""Tests the web UI's list of exports and an export's page, in a real browser."""
 
 from __future__ import annotations
 
+import pandas as pd
 import pytest
 
 from accessibility import PHONE_SCREENS, find_accessibility_violations
@@ -9,9 +10,12 @@ from api_calls import build_step_request, materialize_output, publish_automation
 from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.stored_data_client import StoredDataClient
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import AssetRule, Export
 from in_process_nodes import create_coalition, run_connected_nodes
 from memory_coalition import NORTH, build_policy_body
+from shared_study import SharedStudy
+from study_coalitions import INSTITUTE, build_policy_toml, run_study_harness
 from web_ui_actions import enable_web_ui, log_in, navigate_to
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -19,7 +23,49 @@ HOSTILE = '<img src=x onerror="document.title=1">'
 MEASURES = [f"measure_{number:02}" for number in range(12)]
 
 
-async def test_overview_shows_state_of_each_export_column(place, screen):
+def read_export(page, name):
+    navigate_to(page, "Exports")
+    page.locator("#exports a", has_text=name).click()
+    page.locator("#export-columns").wait_for()
+    return " ".join(page.locator("#export").text_content().split())
+
+
+@pytest.fixture
+def north():
+    with run_study_harness() as here:
+        study = SharedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+        enable_web_ui(NodeDirectory(study.north.home))
+        own = 'outgoing\nkeep = ["ward", "price"]\npseudonymize = ["code"]'
+        shared = 'outgoing\nkeep = ["ward", "code", "notes"]\nwithhold = ["price"]'
+        here.create_coalition(
+            "home", [study.north], build_policy_toml({"*/released": own, "*/**": "internal"})
+        )
+        here.create_coalition(
+            "study", [study.north, study.institute], build_policy_toml({"*/released": shared})
+        )
+        study.north.comity("share", "released", "--to", INSTITUTE)
+        study.release(pd.DataFrame({"ward": ["east"], "price": [3], "code": ["A1"], "notes": ["none"]}))
+        yield study.north
+
+
+async def test_strictest_policy_decides_each_column(north, screen):
+    def visit(page):
+        page.goto(north.comity("page")["link"])
+        read_export(page, "released")
+        rows = [row.locator("td").all_inner_texts() for row in page.locator("#export tbody tr").all()]
+        assert {row[0]: row[2:5] for row in rows} == {
+            "ward": ["Exported", "Exported", "Your policy and Shared policy study"],
+            "price": ["Withheld", "Withheld", "Shared policy study"],
+            "code": ["Pseudonymized", "Replaced", "Your policy"],
+            "notes": ["Withheld", "Withheld until reviewed", "Your policy"],
+        }
+        assert find_accessibility_violations(page, (*PHONE_SCREENS, (1280, "light"))) == []
+
+    await screen.run_in_first_tab(visit)
+    assert screen.errors == []
+
+
+async def test_export_page_shows_state_of_each_column(place, screen):
     export = Export(False, ("email", *MEASURES), replaced=("email",), withheld=("notes",))
     entries = (AssetRule("*/closed", "outgoing", export=export), AssetRule("*/open", "outgoing"))
     homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
@@ -38,16 +84,11 @@ async def test_overview_shows_state_of_each_export_column(place, screen):
         )
         await log_in(screen, houses[NORTH], "reader")
 
-        def rows(page):
-            navigate_to(page, "Overview")
-            page.locator("#exports summary").first.click()
-            assert "Written as an export" in page.inner_text("#left")
-            return [" ".join(text.split()) for text in page.locator("#exports tbody tr").all_inner_texts()]
-
-        closed, opened = await screen.run_in_first_tab(rows)
-        assert f"needs review {HOSTILE} exported measure_00, " in closed
-        assert "and measure_11 to be replaced, but may be stored email" in closed
-        assert "to be withheld, but may be stored notes no record" in closed
+        closed = await screen.run_in_first_tab(lambda page: read_export(page, "closed"))
+        opened = await screen.run_in_first_tab(lambda page: read_export(page, "open"))
+        assert f"{HOSTILE}UnknownUnknownWithheld until reviewed" in closed
+        assert "emailUnknownUnknownReplaced may be stored" in closed
+        assert "notesUnknownUnknownWithheld may be stored" in closed
         assert "comity policy review" in closed
         assert "Open export" in opened
         assert "to_csv in job.py:7" in opened
@@ -77,21 +118,20 @@ async def test_column_is_called_withheld_only_while_nothing_contradicts_the_reco
         await log_in(screen, node, "reader")
 
         def read_export_row(page):
-            navigate_to(page, "Overview")
             page.reload()
-            return " ".join(page.locator("#exports tbody tr").inner_text().split())
+            return read_export(page, "closed")
 
         def read_why_card(page):
             page.evaluate("location.hash = '#/why/closed'")
             return page.inner_text("#stored-data")
 
-        assert (await screen.run_in_first_tab(read_export_row)).endswith("days withheld name not inspected")
+        before = await screen.run_in_first_tab(read_export_row)
+        assert ("not inspected" in before, "may be stored" in before) == (True, False)
         result = InspectionResult("closed", "violates", "", version, HOSTILE, ["list filters"], ["name"])
         await node.call_api(lambda client: StoredDataClient(client).report_inspections([result]))
-        assert (
-            "to be withheld, but may be stored name violates the current policy"
-            in await screen.run_in_first_tab(read_export_row)
-        )
+        after = await screen.run_in_first_tab(read_export_row)
+        assert "Withheld may be stored" in after
+        assert "violates the current policy" in after
         card = await screen.run_in_first_tab(read_why_card)
         assert "violates the current policy less than a minute ago" in card
         assert "<img src=x" in card
@@ -123,5 +163,5 @@ async def test_large_node_shows_its_previous_overview_while_it_updates(screen, a
         return page.locator("#as-of .badge").count() == 1
 
     await screen.wait_until(shows_update)
-    await screen.run_in_first_tab(lambda page: page.locator("#assets", has_text="plain/second").wait_for())
+    await screen.run_in_first_tab(lambda page: page.locator("#total-assets b", has_text="2").wait_for())
     assert screen.errors == []

@@ -193,6 +193,13 @@ def check_exports(page):
     assert ("may be overwritten" in billing, "may be overwritten" in released) == (True, False)
     assert ("out of date" in registry, "out of date" in released) == (True, False)
     assert "changed outside Comity" in newsletter
+    capture(page, "exports")
+    page.locator("#exports a", has_text="billing").click()
+    page.locator("#export .warning", has_text="audit mode").wait_for()
+    ((_, _, latest, next_run, *_),) = read_rows(page, "#export", "email")
+    assert (latest, next_run) == ("Withheld", "Withheld may be stored")
+    assert "comity " not in page.inner_text("main")
+    capture(page, "export")
 
 
 def check_stops(page):
@@ -203,7 +210,10 @@ def check_stops(page):
     )
     assert (blocked.split()[0], cause.split()[0], failed.split()[0]) == ("blocked", "personal_kept", "failed")
     assert "ad_audience" in page.inner_text("#refused ul")
-    assert page.locator("#refused tbody tr").count() == 2
+    ((_, waited, cause),) = read_rows(page, "#refused", "newsletter")
+    assert ("gave up waiting" in waited, cause.split()[0]) == (True, "gave_up_waiting")
+    assert page.locator("#refused tbody tr").count() == 3
+    capture(page, "stops")
 
 
 def check_column_path(page):
