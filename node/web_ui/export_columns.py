@@ -28,7 +28,7 @@ def build_column_rows(
 ) -> Iterator[list[dict[str, Any]] | None]:
     """Build one row for each column of an export, yielding `None` between batches of work and finally the rows."""
     outcomes: dict[CoalitionCore, dict[str, str]] = {}
-    sources = defaultdict[str, set[str]](set)
+    reported = defaultdict[str, list[ExportColumn]](list)
     for coalition in core.coalitions.list_active_cores():
         if (governance := coalition.record_set.get_governance()) is None:
             continue
@@ -38,7 +38,7 @@ def build_column_rows(
                 outcomes[coalition] = {}
                 for column in export.columns:
                     outcomes[coalition][column.name] = _predict_outcome(governance, export, column)
-                    sources[column.name].update(column.sources)
+                    reported[column.name].append(column)
                 break
     records = list_latest_versions(core, asset, partition, get_default_environment(core))
     decided: list[DecidedVersion] = []
@@ -50,7 +50,7 @@ def build_column_rows(
     version = records[0][1] if records else None
     recorded = map(unescape_column_name, version.body.content.columns if version else ())
     rows: list[dict[str, Any]] = []
-    for name in dict.fromkeys([*sources, *recorded]):
+    for name in dict.fromkeys([*reported, *recorded]):
         by_coalition = {coalition: known.get(name, "unknown") for coalition, known in outcomes.items()}
         strictest = min(by_coalition.values(), key=OUTCOMES.index, default="unknown")
         deciders = [coalition for coalition, outcome in by_coalition.items() if outcome == strictest]
@@ -63,7 +63,11 @@ def build_column_rows(
                 "decided_by": [
                     {"coalition": each.name, "is_shared": not each.is_sole_member} for each in deciders
                 ],
-                "sources": sorted(sources[name]),
+                "sources": sorted({source for column in reported[name] for source in column.sources}),
+                "is_personal": any(
+                    column.is_personal and not column.has_stopped for column in reported[name]
+                ),
+                "is_flagged": any(column.has_stopped for column in reported[name]),
             }
         )
         yield None

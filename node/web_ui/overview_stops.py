@@ -65,6 +65,8 @@ def _describe_causes(kind: StopKind) -> list[dict[str, str]]:
     if kind.stage == "copy":
         # Beside other causes, this code only marks a stop as a withheld copy.
         codes = tuple(code for code in codes if code != "copy_undecided") or codes
-    family: Family = "cause" if kind.stage == "vote" else "node" if kind.stage == "copy" else "bridge"
+    family: Family = (
+        "cause" if kind.stage in ("vote", "wait") else "node" if kind.stage == "copy" else "bridge"
+    )
     entries = ((code, find_catalog_entry(code, family) or find_catalog_entry(code)) for code in codes)
     return [{"code": code, "meaning": entry.meaning if entry is not None else ""} for code, entry in entries]

@@ -51,6 +51,7 @@ const KINDS = {
 const UNSEEN =
   "The step does not return a table, so it runs only if every input is a closed (allowlisted) export.";
 const HELP = [
+  "Class includes what a column inherits from its sources.",
   "Next run shows the strictest result of the policies' export settings. Other rules can restrict it further.",
   "A column that needs review blocks each run in which it is flagged as PII, and is otherwise exported.",
   "A source may be matched by name alone. Select a column to see the evidence.",
@@ -128,8 +129,9 @@ function renderWarning({ message, advice }, index) {
 /** @type {(entry: Json, column: Json) => unknown[]} */
 function renderColumn({ asset, recorded, warnings, is_in_audit_mode: isInAuditMode }, column) {
   const { name, latest, next, sources } = column;
-  const guessed = recorded?.guessed.includes(name) ? ["possible PII"] : [];
-  const classes = new Set([...(latest?.classes ?? []), ...(recorded?.classed[name] ?? []), ...guessed]);
+  const classes = new Set([...(latest?.classes ?? []), ...(recorded?.classed[name] ?? [])]);
+  if (column.is_personal) classes.add("personal");
+  if (!classes.size && (column.is_flagged || recorded?.guessed.includes(name))) classes.add("possible PII");
   const isUnconfirmed =
     (warnings.length > 0 || isInAuditMode) && ["withheld", "unlisted", "replaced"].includes(next);
   const mask = latest?.mask && (latest.mask.is_applied ? latest.mask.label : "Mask required, not confirmed");
@@ -140,7 +142,9 @@ function renderColumn({ asset, recorded, warnings, is_in_audit_mode: isInAuditMo
     [...classes].join(", ") || el("span", { class: "quiet" }, latest?.classes ? "None" : "Unknown"),
     mask ? mask[0].toUpperCase() + mask.slice(1) : (STATUSES[latest?.status] ?? "Unknown"),
     [badge(...OUTCOMES[next]), isUnconfirmed && [" ", badge("marked", "may be stored")]],
-    next === "unknown" ? "Unknown" : row(column.decided_by.map(renderPolicyName)),
+    next === "unknown"
+      ? "Unknown"
+      : column.decided_by.map((/** @type {Json} */ policy) => el("div", {}, renderPolicyName(policy))),
     sources.length ? foldedRow(`sources-${name}`, sources.map(codeName)) : "Unknown",
   ];
 }

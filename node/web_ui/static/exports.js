@@ -10,7 +10,7 @@ import { counted } from "./sentence.js";
 /** @import { Json } from "./overview_data.js" */
 
 const PAGE_ROWS = 20;
-const HEADS = ["Export", "Columns", "PII and classified columns", "Status", "Last recorded"];
+const HEADS = ["Export", "Columns", "Personal data", "Status", "Last recorded"];
 /** The search and the page number, which survive live updates. */
 const position = { search: "", page: 0 };
 
@@ -71,7 +71,7 @@ function renderResults(data, draw) {
       entry.recorded ? time(entry.recorded.at) : "No record",
     ]);
   const omitted = data.exports_count - data.exports.length;
-  const summary = `${counted(matches.length, "export")}, page ${page + 1} of ${pages}`;
+  const summary = [counted(matches.length, "export"), pages > 1 && `, page ${page + 1} of ${pages}`];
   const buttons = pages > 1 && [renderButton("Previous", page - 1), renderButton("Next", page + 1)];
   return [
     table("exports", "Exports", HEADS, rows, { stacks: true }),

@@ -9,7 +9,7 @@ import { badge, because } from "./words.js";
 const STAGES = {
   check: "by a check outside the vote",
   vote: "by a vote that allowed the step's other outputs",
-  wait: "when it gave up waiting for an approval or a quorum",
+  wait: "before a decision, and gave up waiting",
   step: "after the vote, according to the step's own report",
   copy: "from being copied to a partner, after it was written",
   unlisted: "on days with too many different stops to list",
@@ -24,7 +24,7 @@ export function stopsSection(data) {
     { class: "card", id: "refused" },
     el("p", {}, `In the last ${data.days} days, your node recorded ${counted(blocked, "block")}, ${counted(failed, "failure")}, and ${counted(data.refused_count, "request")} refused by vote.`),
     Object.entries({ blocked: "Blocked", failed: "Failed" }).map(([status, title]) => {
-      const cells = data.stopped.filter((entry) => entry.status === status).map((entry, index) => [outputs(data, entry, `${status}-${index}`), outcome(entry), causes(entry)]);
+      const cells = data.stopped.filter((entry) => entry.status === status).map((entry, index) => [outputs(data, entry, `${status}-${index}`), outcome(entry), causes(entry, `${status}-${index}`)]);
       return cells.length > 0 && [el("h2", {}, title), rows(status, `${title} steps`, ["Asset", "What happened", "Why"], cells, cells.length)];
     }),
     data.stopped_count > data.stopped.length ? el("p", {}, `Additional rows not shown: ${(data.stopped_count - data.stopped.length).toLocaleString()}.`) : null,
@@ -32,7 +32,7 @@ export function stopsSection(data) {
     list(refusals.slice(0, OPEN_MAX)),
     rest.length ? folded("refusals", `${rest.length} more`, list(rest)) : null,
     data.refused_count > refusals.length ? el("p", {}, `Showing ${refusals.length} of the most recent. The audit report lists all of them.`) : null,
-    folded("limits", "About this list", "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed or couldn't reach your node, and stops from before Comity 0.7.0. If a step gave up waiting, its request stays open for a rerun until it expires. The Agents tab lists agents' rejected queries."),
+    folded("limits", "About this list", "A step's report doesn't prove that nothing was stored, and a later run may have succeeded. One step can have several rows. This list omits steps that were killed or couldn't reach your node, and stops from before Comity 0.7.0. It includes steps that gave up waiting, even if their requests were approved later. The Agents tab lists agents' rejected queries."),
   );
 }
 
@@ -52,7 +52,10 @@ function outcome({ status, stage, count, at, run }) {
   ];
 }
 
-function causes({ causes: listed, stage }) {
+function causes({ causes: listed, stage }, key) {
   if (!listed.length) return stage === "step" ? "The step ended before it recorded this output. Its code may have raised an error." : "not listed";
-  return listed.map(({ code, meaning }) => el("div", {}, codeName(code), " ", withCode(meaning)));
+  const describe = ({ code, meaning }) => el("div", {}, codeName(code), " ", withCode(meaning));
+  const firstSentences = listed.map(({ code, meaning }) => ({ code, meaning: meaning.split(/(?<=\.) (?=[A-Z])/)[0] }));
+  const hasMore = listed.some(({ meaning }, index) => meaning !== firstSentences[index].meaning);
+  return [firstSentences.map(describe), hasMore && folded(`causes-${key}`, "Full explanation", listed.map(describe))];
 }

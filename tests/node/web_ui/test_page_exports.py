@@ -54,7 +54,7 @@ async def test_strictest_policy_decides_each_column(north, screen):
         read_export(page, "released")
         rows = [row.locator("td").all_inner_texts() for row in page.locator("#export tbody tr").all()]
         assert {row[0]: row[2:5] for row in rows} == {
-            "ward": ["Exported", "Exported", "Your policy and Shared policy study"],
+            "ward": ["Exported", "Exported", "Your policy\nShared policy study"],
             "price": ["Withheld", "Withheld", "Shared policy study"],
             "code": ["Pseudonymized", "Replaced", "Your policy"],
             "notes": ["Withheld", "Withheld until reviewed", "Your policy"],

@@ -1,4 +1,4 @@
-"""Tests that capture the screenshots for the README and `docs/approvals.md` from a running node.
+"""Tests that capture the screenshots for the README and the manual from a running node.
 
 `scripts/pictures` runs these tests to save the screenshots.
 """
@@ -7,30 +7,32 @@ from __future__ import annotations
 
 import os
 import re
-from base64 import b64decode
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 from PIL import Image
 from playwright.sync_api import Page
 
+import comity
 from api_calls import (
     build_step_request,
     materialize_output,
-    materialize_released_asset,
     publish_automation_credential,
     submit_step,
 )
 from browser import BrowserSession, SharedBrowser
 from comity.node.client import InputSpec, OutputSpec
-from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.step_schemas import ColumnAnnotationSpec
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.exchange.sidecar import decode_sidecar
 from in_process_nodes import create_coalition, run_connected_nodes
 from memory_coalition import INSTITUTE, NORTH, SOUTH, build_policy_body
+from shared_study import SharedStudy
+from study_coalitions import StudyHarness, StudyMember, build_policy_toml, run_study_harness
 from web_ui_actions import (
     approve_open_intent,
     build_pooled_step_request,
@@ -50,6 +52,9 @@ BYTES_MAX = 100_000
 """Of one picture: it travels with the repository."""
 WIDE: dict[str, Any] = {"viewport": {"width": 1_100, "height": 500}}
 NARROW: dict[str, Any] = {"viewport": {"width": 360, "height": 740}}
+DESKTOP: dict[str, Any] = {"viewport": {"width": 1_280, "height": 600}}
+OFFICER_PICTURES = {"page-overview", "page-disclosures", "page-export"}
+MAKER, FREIGHT, INSURER, REPAIR = (f"{name}.example" for name in ("maker", "freight", "insurer", "repair"))
 
 
 @dataclass
@@ -85,7 +90,12 @@ async def take(screen: BrowserSession, album: Album, name: str, **size: Any) -> 
             page.set_viewport_size(size["viewport"])
         page.mouse.move(0, 0)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
-        page.screenshot(path=file, full_page=True)
+        # The sidebar is only as tall as the window.
+        window = page.viewport_size
+        assert window is not None
+        page.set_viewport_size({**window, "height": page.evaluate("document.documentElement.scrollHeight")})
+        page.screenshot(path=file)
+        page.set_viewport_size(window)
 
     await screen.run_in_first_tab(taken)
     shrink(file)
@@ -144,29 +154,7 @@ async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, alb
             await screen.run_in_first_tab(lambda page: page.locator("main h2 a").first.click())
             await screen.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
             await take(screen, album, "page-why", **WIDE)
-            read = InputSpec(f"{NORTH}/released", sidecar=await materialize_released_asset(houses[NORTH]))
-            await publish_automation_credential(houses[SOUTH])
-            await materialize_output(
-                houses[SOUTH],
-                await submit_step(houses[SOUTH], build_step_request("survival", inputs=[read])),
-                b"s",
-            )
             await log_in(screen, houses[NORTH])
-            letters = OutputSpec("plain/letters", columns=["name", "email", "text"], external_effect=True)
-            await materialize_output(
-                houses[NORTH],
-                await submit_step(houses[NORTH], build_step_request("plain/letters", outputs=[letters])),
-                b"l",
-            )
-            copy = ReleaseRequest(
-                decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True
-            )
-            await houses[NORTH].call_api(lambda client: client.check_release(copy))
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Overview"))
-            await take(screen, album, "page-overview", viewport={"width": 1_280, "height": 500})
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Disclosures"))
-            await screen.run_in_first_tab(lambda page: page.locator(".toggle", has_text=SOUTH).first.click())
-            await take(screen, album, "page-disclosures")
             await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
             await take(screen, album, "page-decided", **WIDE)
             await screen.run_in_first_tab(
@@ -176,7 +164,7 @@ async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, alb
             await screen.run_in_first_tab(lambda page: page.locator("summary").first.click())
             await take(screen, album, "page-refused", **WIDE)
             assert screen.errors == []
-            assert shown_in_page() <= album.taken
+            assert shown_in_page() - OFFICER_PICTURES <= album.taken
 
 
 async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album: Album) -> None:
@@ -214,3 +202,78 @@ async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album
             )
             assert screen.errors == []
     shrink(file)
+
+
+def run_supply_chain(here: StudyHarness) -> StudyMember:
+    """Send a manufacturer's orders to three partners and a vendor, and return the manufacturer."""
+    maker, freight, insurer, repair = members = [
+        here.member(name) for name in (MAKER, FREIGHT, INSURER, REPAIR)
+    ]
+    enable_web_ui(NodeDirectory(maker.home))
+    study = SharedStudy(here, maker, freight)
+
+    def derive(member: StudyMember, asset: str, source: str) -> None:
+        with comity.step(inputs=[source], outputs=[asset], **study.build_step_options(member)) as step:
+            step.write(asset, step.read(source))
+
+    own = {
+        "*/orders": 'internal\ncolumn_classes = { personal = ["customer_id", "email"] }',
+        "*/shipments": 'outgoing\nkeep = ["city"]\nkeep_personal = ["email"]\n'
+        'withhold = ["customer_id", "product", "price", "notes"]',
+        "*/warranties": 'outgoing\nkeep = ["city", "product", "price"]\npseudonymize = ["customer_id"]\n'
+        'withhold = ["email"]',
+        "*/survey": 'outgoing\nkeep = ["product"]\npseudonymize = ["customer_id"]\n'
+        'withhold = ["email", "city", "price", "notes"]\ndeclared_recipient = "Survey Ltd"',
+    }
+    shared = dict.fromkeys(("*/shipments", "*/routes", "*/claims", "*/risks", "*/repairs"), "open")
+    shared["*/warranties"] = (
+        'outgoing\nkeep = ["city", "product", "notes"]\npseudonymize = ["customer_id"]\nwithhold = ["email", "price"]'
+    )
+    here.create_coalition("home", [maker], build_policy_toml({**own, "*/**": "internal"}))
+    here.create_coalition("chain", members, build_policy_toml(shared))
+    maker.comity("share", "shipments", "--to", FREIGHT)
+    maker.comity("share", "warranties", "--to", INSURER, "--to", REPAIR)
+    freight.comity("share", "routes", "--to", INSURER)
+    maker.comity("release", "approve", f"{FREIGHT}/routes", "--to", INSURER, "--coalition", "chain")
+    orders = pd.DataFrame({"customer_id": [f"C{number}" for number in range(1001, 1041)]})
+    orders["email"] = orders["customer_id"] + "@mail.example"
+    study.release(orders.assign(city="Leeds", product="kettle", price=30, notes="gift"), "orders")
+    for asset in ("survey", "warranties", "shipments"):
+        derive(maker, asset, "orders")
+    derive(repair, "repairs", f"{MAKER}/warranties")
+    derive(insurer, "claims", f"{MAKER}/warranties")
+    derive(freight, "routes", f"{MAKER}/shipments")
+    derive(insurer, "risks", f"{FREIGHT}/routes")
+    return maker
+
+
+@pytest.fixture
+def maker() -> Iterator[StudyMember]:
+    with run_study_harness() as here:
+        yield run_supply_chain(here)
+
+
+async def test_captures_officer_screenshots(maker: StudyMember, at: SharedBrowser, album: Album) -> None:
+    def open_overview(page: Page) -> None:
+        page.goto(maker.comity("page")["link"])
+        page.locator("#flows svg", has_text=INSURER).wait_for()
+
+    def expand_disclosure(page: Page) -> None:
+        navigate_to(page, "Disclosures")
+        page.locator(".toggle", has_text=FREIGHT).first.click()
+
+    def open_export(page: Page) -> None:
+        navigate_to(page, "Exports")
+        page.locator("#exports a", has_text="warranties").click()
+        page.locator("#export-columns").wait_for()
+
+    with at.open_session(color_scheme="light", **DESKTOP) as screen:
+        for name, visit in (
+            ("overview", open_overview),
+            ("disclosures", expand_disclosure),
+            ("export", open_export),
+        ):
+            await screen.run_in_first_tab(visit)
+            await take(screen, album, f"page-{name}")
+        assert screen.errors == []
+    assert album.taken == OFFICER_PICTURES

@@ -196,8 +196,8 @@ def check_exports(page):
     capture(page, "exports")
     page.locator("#exports a", has_text="billing").click()
     page.locator("#export .warning", has_text="audit mode").wait_for()
-    ((_, _, latest, next_run, *_),) = read_rows(page, "#export", "email")
-    assert (latest, next_run) == ("Withheld", "Withheld may be stored")
+    ((_, classes, latest, next_run, *_),) = read_rows(page, "#export", "email")
+    assert (classes, latest, next_run) == ("personal", "Withheld", "Withheld may be stored")
     assert "comity " not in page.inner_text("main")
     capture(page, "export")
 
@@ -214,6 +214,8 @@ def check_stops(page):
     assert ("gave up waiting" in waited, cause.split()[0]) == (True, "gave_up_waiting")
     assert page.locator("#refused tbody tr").count() == 3
     capture(page, "stops")
+    page.evaluate("run => { location.hash = `#/why/${run}` }", waited.split()[-1])
+    page.locator(".stopped h2", has_text="gave up waiting").wait_for()
 
 
 def check_column_path(page):
