@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from comity.attestation.policy.count_lint import MIN_COUNT, MIN_GROUP_ROWS
 from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
@@ -40,6 +41,7 @@ from comity.protocol.decision_inputs.column_classes import (
     fold_case,
 )
 from comity.protocol.decision_inputs.value_obligations import (
+    COARSER,
     FIXED,
     GRACE_PERIOD_PARAMETER,
     REPLACEMENTS,
@@ -56,7 +58,8 @@ _WILDCARD_PLACEHOLDER: Final = "any-other"
 """The text that replaces a `*` when an example asset ID is built from a pattern."""
 _WITHHOLD_PREFIX: Final = "withhold "
 _WILDCARDS_LISTED_MAX: Final = 3
-_THRESHOLDS: Final = ("rows", "least")
+_THRESHOLDS: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
+"""The obligations that get stricter as a number grows, each with the name of that parameter."""
 
 
 @lru_cache(maxsize=8)
@@ -355,19 +358,26 @@ def _is_coarser(obligation: Obligation, required: Obligation) -> bool:
 
 
 def _is_at_least_as_strict(obligation: Obligation, required: Obligation) -> bool:
-    parameters = dict(obligation.parameters)
-    for name in _THRESHOLDS:
-        least, needed = parameters.get(name), required.parameters.get(name)
-        if isinstance(least, int) and isinstance(needed, int):
-            parameters[name] = min(least, needed)
-    if _is_coarser(obligation, required):
-        parameters |= {
-            name: required.parameters[name] for name in ("to", "first", "step") if name in required.parameters
-        }
-    if "distinct" not in required.parameters:
+    """Compare two obligations. Comity can't interpret the parameters of a custom obligation, so those must be equal."""
+    if obligation.code != required.code:
+        return False
+    parameters, needed = dict(obligation.parameters), dict(required.parameters)
+    satisfied: list[str] = []
+    if name := _THRESHOLDS.get(required.code):
+        minimum, before = parameters.get(name), needed.get(name)
+        if isinstance(minimum, int) and isinstance(before, int) and minimum >= before:
+            satisfied.append(name)
+    if required.code == MIN_GROUP_ROWS and "distinct" not in needed:
         # A group of N distinct people has at least N rows.
-        parameters.pop("distinct", None)
-    return (obligation.code, parameters) == (required.code, required.parameters)
+        satisfied.append("distinct")
+    if required.code == COARSER and _is_coarser(obligation, required):
+        satisfied += ("to", "first", "step")
+    days = get_grace_period_days(obligation.code, parameters)
+    days_before = get_grace_period_days(required.code, needed)
+    # Without a grace period, earlier versions never become out of date, so any period is stricter than none.
+    if days is not None and (days_before is None or days <= days_before):
+        satisfied.append(GRACE_PERIOD_PARAMETER)
+    return all(parameters.get(key) == needed.get(key) for key in {*parameters, *needed}.difference(satisfied))
 
 
 class PolicyComparison:

@@ -1,4 +1,4 @@
-"""Tests which changes to releases `comity policy publish` reports as a lost protection."""
+"""Tests which changes `comity policy publish` reports as a lost protection."""
 
 from __future__ import annotations
 
@@ -37,12 +37,55 @@ def test_relaxing_release_requirements_is_reported_as_lost_protection(before, af
     assert lost == ["restrict which partners can receive copies of it"] * is_lost
 
 
-def test_lost_withdrawal_period_is_not_worded_as_guarantee(tmp_path):
+def compare_entries(tmp_path, before, after):
     file, policies = tmp_path / "policy.toml", []
-    for line in ('without_listed = { id = { list = "gone", within_days = 30 } }', ""):
-        file.write_text(f'name = "main"\n[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')
+    for line in (before, after):
+        file.write_text(f'[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')
         policies.append(read_policy(file).policy)
-    (lost,) = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
+    return PolicyComparison(*policies)
+
+
+@pytest.mark.parametrize(
+    ("setting", "weak", "strict"),
+    [
+        ('without_listed = { id = { list = "gone", within_days = N } }', "30", "0"),
+        ('only_listed = { id = { list = "consents", within_days = N } }', "30", "7"),
+        ('without_listed = { id = { list = "gone"N } }', "", ", within_days = 0"),
+        ('min_group = { by = "ward", size = N }', "5", "10"),
+        ('min_group = { by = "ward", size = 5N }', "", ', distinct = "id"'),
+        ("min_count = { persons = N }", "5", "10"),
+        ("generalize = { zip = { first = N } }", "3", "2"),
+        ("generalize = { age = { step = N } }", "5", "10"),
+        ("generalize = { born = N }", '"month"', '"year"'),
+    ],
+)
+def test_only_relaxing_a_number_loses_a_protection(tmp_path, setting, weak, strict):
+    weak, strict, asset = setting.replace("N", weak), setting.replace("N", strict), f"{SOUTH}/export"
+    tightened = compare_entries(tmp_path, weak, strict)
+    assert not tightened.list_lost_protections(asset)
+    assert tightened.list_gained_protections(asset)
+    assert compare_entries(tmp_path, strict, weak).list_lost_protections(asset)
+
+
+def test_shorter_period_for_another_list_loses_a_protection(tmp_path):
+    before = 'without_listed = { id = { list = "gone", within_days = 30 } }'
+    after = 'without_listed = { id = { list = "other", within_days = 0 } }'
+    assert compare_entries(tmp_path, before, after).list_lost_protections(f"{SOUTH}/export")
+
+
+def test_larger_number_in_custom_obligation_is_not_assumed_to_be_stricter():
+    rule = (
+        '@id("a") @mode("restrict") @reason("r") @obliges("sample(rows={})")'
+        ' forbid(principal, action == Action::"materialize", resource);'
+    )
+    assets = (AssetRule("*/export", "shared"),)
+    policies = (build_policy_body(rule.format(rows), assets=assets) for rows in (10, 1000))
+    assert PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
+
+
+def test_lost_withdrawal_period_is_not_worded_as_guarantee(tmp_path):
+    before = 'without_listed = { id = { list = "gone", within_days = 30 } }'
+    (lost,) = compare_entries(tmp_path, before, "").list_lost_protections(f"{SOUTH}/export")
     assert lost.endswith("gone, with withdrawals taking effect within 30 days")
 
 
