@@ -37,6 +37,7 @@ from comity.node.clock import DAY_S
 from comity.node.coalition import epoch_signing as drafts
 from comity.node.coalition.cards import Card, read_card, require_distinct_members
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition_file
+from comity.node.coalition.fault_tolerance import NO_TOLERANCE_MEMBERS_MAX, describe_fault_tolerance
 from comity.node.coalition.file_verification import verify_coalition_file
 from comity.node.coalition.invitation_code import (
     FINGERPRINT_BYTES,
@@ -146,6 +147,7 @@ def run_invitation(
     until = now() + 60 * minutes
     with _open_invitation(signing, own_card, current, until) as invitation:
         _print_invitation_code(at, invitation.code, own_card, invitation.via)
+        _print_availability_note(at, len(current.current_members) + 1 if current else 2)
         _, request = _wait_for_request(at, {"the invitee": invitation.folder}, until, to_sign=False)
         card = request.newcomer.verify(invitation.context)
         domains = ", ".join(card.namespaces)
@@ -188,6 +190,7 @@ def invite_founders(
             for name in names
         }
         _print_invitation_codes(at, invitations)
+        _print_availability_note(at, len(names) + 1)
         cards, editions = _wait_for_cards(at, invitations, until)
         new_coalition = new_coalition.adapt_to_invitees(at, editions)
         members = tuple(card.to_member_entry().to_member() for card in (own_card, *cards.values()))
@@ -422,6 +425,20 @@ def _print_invitation_codes(at: SigningOptions, invitations: dict[str, _OpenInvi
         " compare.",
     )
     _warn_if_local(first)
+
+
+def _print_availability_note(at: SigningOptions, members: int) -> None:
+    """Explain that a small coalition depends on every member, while the inviter can still cancel."""
+    if members > NO_TOLERANCE_MEMBERS_MAX:
+        return
+    note = (
+        f"Note that {describe_fault_tolerance(members)}. An offline member blocks even an export that it never"
+        " receives. To keep partners independent of each other, create a separate coalition with each partner, for"
+        " an asset that only that partner receives:"
+    )
+    command = "comity coalition invite --name NAME --asset ASSET --closed"
+    steps.print_unless_json(at, note, f"  {command}")
+    print_warnings([f"{note} {command}"] if at.as_json else [], strict=False)
 
 
 def _print_draft_warnings(
