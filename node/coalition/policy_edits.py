@@ -10,7 +10,7 @@ from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
-from comity.protocol.serialization.name_escaping import AssetName, escape_asset_pattern
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_pattern, unescape_asset_names
 from comity.protocol.serialization.toml_document import (
     TomlDocument,
     append_toml_items,
@@ -79,8 +79,11 @@ class PolicyEditor:
 
         The entry is created if necessary. Afterward, it always has a `keep` allowlist, even if the list is empty.
         """
-        position = self._ensure_exact_entry(asset)
-        allowlist = self.find_entry(asset).get("keep", [])
+        self.add_entry_columns(self._ensure_exact_entry(asset), columns_by_key)
+
+    def add_entry_columns(self, position: int, columns_by_key: Mapping[str, Sequence[str]]) -> None:
+        """Add columns to settings such as `keep` and `withhold` in the entry at index `position`."""
+        allowlist = self.document.values["assets"][position].get("keep", [])
         if removed := filter_listed_columns(allowlist, columns_by_key.get("withhold", ())):
             self._set_entry_value(
                 position,
@@ -88,15 +91,35 @@ class PolicyEditor:
                 f"[{', '.join(quote_toml_string(name) for name in allowlist if name not in removed)}]",
             )
         for key, names in reversed({"keep": (), **columns_by_key}.items()):
-            if key not in self.find_entry(asset):
+            if key not in self.document.values["assets"][position]:
                 self._set_entry_value(position, key, "[]")
-            listed = self.find_entry(asset)[key]
+            listed = self.document.values["assets"][position][key]
             items = [quote_toml_string(name) for name in names if not filter_listed_columns([name], listed)]
             if isinstance(listed, dict):
                 # An empty string represents a null value.
                 items = [f'{item} = ""' for item in items]
             if items:
                 self._replace_text(append_toml_items(self.document, ("assets", position, key), items))
+
+    def ensure_entry_at(self, position: int, pattern: str, data_class: str) -> None:
+        """Set the data class of the entry at index `position`, first inserting one if its pattern isn't `pattern`."""
+        entries = self.document.values.get("assets", ())
+        if position < len(entries) and escape_asset_pattern(entries[position]["pattern"]) == pattern:
+            if entries[position]["data_class"] != data_class:
+                self._set_entry_value(position, "data_class", quote_toml_string(data_class))
+            return
+        entry = (
+            f"[[assets]]\npattern = {quote_toml_string(unescape_asset_names(pattern))}\n"
+            f"data_class = {quote_toml_string(data_class)}\n"
+        )
+        if position == len(entries):
+            self._replace_text(f"{self.document.text.rstrip()}\n\n{entry}")
+            return
+        lines = self.document.text.split("\n")
+        first = (self.document.find_key_line(("assets", position)) or 1) - 1
+        while first and lines[first - 1].lstrip().startswith("#"):
+            first -= 1
+        self._replace_text("\n".join([*lines[:first], entry, *lines[first:]]))
 
     def _set_entry_value(self, position: int, key: str, value: str) -> None:
         if key in self.document.values["assets"][position]:

@@ -4,7 +4,7 @@ Members exchange compiled policies, not source files. A new member therefore has
 member's file becomes outdated when a partner changes a column list, such as `keep`.
 
 A policy file can't be fully recovered from the compiled policy. This module can regenerate only the initial rules from
-`comity coalition invite`, and the column lists that `comity policy review` writes.
+`comity coalition invite`, and added entries with the column lists that `comity policy review` writes.
 """
 
 from __future__ import annotations
@@ -104,12 +104,10 @@ def _apply_column_lists(source: PolicySource, policy: Policy) -> str:
     editor = PolicyEditor(source.lines.document)
     for data_class in set(policy.closed).difference(source.policy.closed):
         editor.close_data_class(data_class)
-    for entry in policy.assets:
-        settings = _build_export_settings(entry.export) if entry.export else {}
-        if settings:
-            # Passing the pattern as an asset ID is safe. No member is called `*`, so only an entry that also has `*` in
-            # that position matches it.
-            editor.add_column_decisions(entry.pattern, settings)
+    for position, entry in enumerate(policy.assets):
+        editor.ensure_entry_at(position, entry.pattern, entry.data_class)
+        if entry.export and (settings := _build_export_settings(entry.export)):
+            editor.add_entry_columns(position, settings)
     return editor.document.text
 
 

@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from comity.node.client import PermittedOutput
+from comity.node.client.export_schemas import REVIEW_COMMAND
+from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import quote_toml_string
@@ -23,13 +25,22 @@ def iter_allowance_advice(output: PermittedOutput, columns: Sequence[str] | None
             continue
         keep = allowance.allowed if columns is None else output.filter_allowed_columns(columns)
         asset = unescape_asset_names(output.asset)
+        option = f"--coalition {shlex.quote(allowance.coalition)}"
+        consequence = (
+            ""
+            if columns is None
+            else f"THE RESULT IS INCOMPLETE: if the step groups by {' or '.join(personal)}, the stored rows no longer"
+            " show which group they belong to. "
+        )
         yield (
-            f"The coalition {allowance.coalition} withholds {', '.join(personal)} from {asset}, because"
-            " `keep_personal` applies only to the upstream export. To allow it here too, add this entry to the"
-            " coalition's policy, above any other entry that matches the asset:\n\n"
+            f"{consequence}The coalition {allowance.coalition} withholds {', '.join(personal)} from {asset}, because"
+            " `keep_personal` applies only to the upstream export. To allow it here too, run"
+            f" `{REVIEW_COMMAND} {option}` in your project directory, which creates or updates your copy of the"
+            f" coalition's policy (by default, {RULES_FOLDER}/{allowance.coalition}/{POLICY_FILE}). Add this entry"
+            " to that file, above any other entry that matches the asset:\n\n"
             f'[[assets]]\npattern = {quote_toml_string(asset)}\ndata_class = "outgoing"\n'
             f"keep = [{', '.join(map(quote_toml_string, keep))}]\n"
             f"keep_personal = [{', '.join(map(quote_toml_string, personal))}]\n\n"
-            f"Then run `comity policy publish --coalition {shlex.quote(allowance.coalition)}`, and ask your"
-            " partners to sign the change."
+            f"Then run `comity policy publish {option}`. After your partners have signed the change, run the step"
+            " again."
         )

@@ -36,6 +36,7 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, show_lines
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.client import NodeError
+from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.governance_schemas import DraftPolicies
 from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
 from comity.node.clock import DAY_S
@@ -62,7 +63,9 @@ from comity.node.coalition.policy_mistakes import (
 )
 from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
+from comity.node.coalition.shared_policy_file import is_safe_folder_name
 from comity.node.coalition.signed_successors import record_new_draft
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.signing.context import SigningContext, now
 from comity.node.signing.known_names import load_known_members
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -98,7 +101,8 @@ def publish_project_policy(
     at = with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
-    files, taxonomy_file, concerns = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
+    files, taxonomy_file = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
+    concerns: list[str] = []
     with show_progress("checking the rules", as_json=at.as_json):
         sources, before = read_policies(files), get_epoch_policies(current, current.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
@@ -164,14 +168,21 @@ def publish_project_policy(
 
 def _select_files_to_publish(
     signing: SigningContext, current: CoalitionFile, policy_paths: Sequence[Path], taxonomy_file: Path | None
-) -> tuple[Sequence[Path], Path | None, list[str]]:
-    """Return the policy files, the taxonomy file, and any warnings, defaulting to the project's files."""
-    files, concerns = (
-        (policy_paths, list[str]()) if policy_paths else find_project_policy_files(signing, current)
-    )
-    if not (policy_paths or taxonomy_file or concerns) and files[0].with_name(TAXONOMY_FILE).exists():
-        taxonomy_file = files[0].with_name(TAXONOMY_FILE)
-    return files, taxonomy_file, concerns
+) -> tuple[Sequence[Path], Path | None]:
+    """Return the policy files and the taxonomy file, defaulting to the project's files."""
+    if policy_paths:
+        return policy_paths, taxonomy_file
+    path = find_project_policy_file(signing, current)
+    if not path.exists():
+        raise ConfigError(
+            f"Nothing was published, because {path} was not found. Comity never sends your organization's internal"
+            f" policy to partners in its place. To create the file from the active policy of {current.name}, run"
+            " this command in your project directory, or specify another file with --policy:",
+            command=f"{REVIEW_COMMAND} --coalition {quote_for_shell(current.name)}",
+        )
+    if not taxonomy_file and path.with_name(TAXONOMY_FILE).exists():
+        taxonomy_file = path.with_name(TAXONOMY_FILE)
+    return [path], taxonomy_file
 
 
 def _list_single_member_coalitions(signing: SigningContext) -> list[bytes]:
@@ -202,47 +213,41 @@ def with_default_coalition(at: SigningOptions) -> SigningOptions:
     return replace(at, coalition=own[0].hex())
 
 
-def find_project_policy_files(
-    signing: SigningContext, current: CoalitionFile
-) -> tuple[list[Path], list[str]]:
-    """Find the project's policy file for a coalition.
+def find_project_policy_file(signing: SigningContext, current: CoalitionFile) -> Path:
+    """Return the path of the project's policy file for a coalition.
 
-    Returns:
-        A pair: a list of policy file paths, and a list of warnings. A warning means that the file found may be the
-            organization's internal policy, which partners would receive if it were published.
+    For a coalition with partners, the file may not exist yet. The result is never a file that may be the organization's
+    internal policy, because partners would receive it if it were published.
     """
     folder = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
-    # A partner may have chosen the coalition's name, so don't build a path from it.
-    if coalition_files := [
-        path for path in folder.glob(f"*/{POLICY_FILE}") if path.parent.name == current.name
-    ]:
-        return coalition_files, []
+    # A partner may have chosen the coalition's name, so don't build a path from it without checking it.
+    for path in folder.glob(f"*/{POLICY_FILE}"):
+        if path.parent.name == current.name:
+            return path
     path = folder / POLICY_FILE
+    is_local = get_running_command().remote is None
+    unavailable = is_local and find_unavailable_alternative(
+        signing.home, current.coalition, has_partners=False
+    )
+    has_partners = len(current.current_members) > 1
+    if has_partners and (not path.is_file() or unavailable or _list_single_member_coalitions(signing)):
+        if is_safe_folder_name(current.name):
+            return folder / current.name / POLICY_FILE
+        raise ConfigError(
+            f"This project has no policy file for {current.name}. Get the policy from its author, and specify it"
+            " with --policy."
+        )
     if not path.is_file():
         raise ConfigError(
             f"{path} was not found. Run the command from your project directory, or specify a file with"
             " --policy."
         )
-    is_local = get_running_command().remote is None
-    unavailable = is_local and find_unavailable_alternative(
-        signing.home, current.coalition, has_partners=False
-    )
-    if unavailable and len(current.current_members) == 1:
+    if unavailable:
         raise ConfigError(
             f"{path} may be the policy of the coalition {unavailable[0]}, which is unavailable. Specify the policy"
             f" of {current.name} with --policy."
         )
-    if len(current.current_members) > 1 and (unavailable or _list_single_member_coalitions(signing)):
-        remedy = (
-            "Get this coalition's policy from its author, and either save it as"
-            f" {folder}/{current.name}/{POLICY_FILE} or pass it with --policy"
-        )
-        return [path], [
-            (
-                f"Your partners would receive {path}, which may be your organization's internal policy. {remedy}"
-            )
-        ]
-    return [path], []
+    return path
 
 
 def _predict_permits(

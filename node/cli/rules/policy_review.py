@@ -5,7 +5,6 @@ The command shows undecided columns with suggestions, prompts for decisions, edi
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import stat
@@ -23,7 +22,7 @@ import typer
 from comity.node.cli.membership.coalition_output import print_coalition_warnings
 from comity.node.cli.rules.policy_outdated_assets import fetch_known_assets
 from comity.node.cli.rules.policy_publishing import (
-    find_project_policy_files,
+    find_project_policy_file,
     publish_project_policy,
     with_default_coalition,
 )
@@ -37,7 +36,6 @@ from comity.node.client import NodeError
 from comity.node.client.column_schemas import ColumnShape
 from comity.node.client.export_responses import ExportColumn, ExportsResponse, ExportState
 from comity.node.client.export_schemas import ALL_WITHHELD_FIX, OUTGOING, REVIEW_COMMAND
-from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import propose_column_decisions
@@ -51,7 +49,6 @@ from comity.node.coalition.presence_flags import propose_plain_for_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import (
     compiles_to_policy,
-    is_safe_folder_name,
     regenerate_policy_files,
 )
 from comity.node.coalition.warnings import FileWarning
@@ -62,7 +59,7 @@ from comity.node.signing.context import SigningContext
 from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
-from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 UNDECIDED: Final = "undecided"
@@ -129,10 +126,12 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     checks_all_coalitions, at = not at.coalition, with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
-    path = policy_path or _get_policy_path(signing, current)
+    path = policy_path or find_project_policy_file(signing, current)
     has_partners = len(current.current_members) > 1
     updated = regenerate_policy_files(path, current) if has_partners and not policy_path else {}
     source, exports = read_policy(path, updated or None), signing.create_reader_client().list_exports()
+    if updated and not check:
+        _save_regenerated_files(at, path, updated, current.name)
     policy = PolicyEditor(source.lines.document)
     other_coalitions = _fetch_other_coalition_exports(signing, current)
     assets, project = fetch_known_assets(at), find_dbt_project(path)
@@ -173,11 +172,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
         policy.close_data_class(OUTGOING)
     if not at.as_json:
         _print_review_summary(out, _build_export_reviews(exports, policy), exports)
-    if not path.exists():
-        write_missing_policy_files(path.parent, {file.name: text for file, text in updated.items()})
-    _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
-    if updated and not at.as_json:
-        out.print(f"{path} now contains the active rules for {current.name}, plus your decisions.")
+    _write_policy_file(path, policy.document.text, source.lines.document.text)
     print_coalition_warnings(out, [] if at.as_json else list_build_problems(path, project, member))
     # The user has confirmed only the edits from this review. Any other unpublished edits in the file get the usual
     # confirmation prompt.
@@ -303,21 +298,16 @@ def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEd
             out.print(f"To allowlist its columns, run the asset once and then run: {exports.review}")
 
 
-def _get_policy_path(signing: SigningContext, current: CoalitionFile) -> Path:
-    """Return the path of the project's policy file for a coalition.
-
-    For a coalition with partners, the file may not exist yet.
-    """
-    rules = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
-    may_be_missing = len(current.current_members) > 1 and is_safe_folder_name(current.name)
-    if may_be_missing and not (rules / POLICY_FILE).is_file():
-        return rules / current.name / POLICY_FILE
-    (path, *_), concerns = find_project_policy_files(signing, current)
-    if not concerns:
-        return path
-    if may_be_missing:
-        return rules / current.name / POLICY_FILE
-    raise ConfigError(concerns[0])
+def _save_regenerated_files(at: SigningOptions, path: Path, texts: dict[Path, str], coalition: str) -> None:
+    if path.exists():
+        _write_policy_file(path, texts[path], "")
+    else:
+        write_missing_policy_files(path.parent, {file.name: text for file, text in texts.items()})
+    if not at.as_json:
+        Console().print(
+            f"{path} now contains the active rules for {coalition}. If you edit it, propose your changes with:",
+            f"  comity policy publish --coalition {quote_for_shell(coalition)}",
+        )
 
 
 def _fetch_other_coalition_exports(
@@ -497,7 +487,7 @@ def _report_undecided_exports(
         _print_other_coalition_reminders(out, other_coalitions)
         if undecided and not check:
             out.print(
-                "No changes were made. Run the command in a terminal, or use --yes to accept all suggestions."
+                "No decisions were saved. Run the command in a terminal, or use --yes to accept all suggestions."
             )
 
     value = {

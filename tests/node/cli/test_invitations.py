@@ -8,6 +8,7 @@ import pty
 import re
 import select
 import shlex
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -255,6 +256,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(town: Town) 
         assert all(key_of(home) in said.replace(" ", "") for home in (clinic, institute))
     assert "*/partner_export" in newcomer.output
     assert "Exports are closed" in inviter.output
+    assert "a coalition of 2 members has no fault tolerance" in inviter.output
     assert "only allowlisted columns are exported" in newcomer.output
     held = study_of(institute).file
     assert [each.pattern for each in get_epoch_policies(held, held.epochs[0])["main"].assets] == [
@@ -496,6 +498,60 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
     assert list(copy) == kept
 
 
+@pytest.mark.slow
+def test_invitee_restores_group_by_key_by_following_messages(
+    town: Town, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    invitee, owner = (Project(NodeDirectory(town.place / name), monkeypatch) for name in ("lab", "clinic"))
+    for side in (invitee, owner):
+        side.folder.mkdir()
+        address = f"127.0.0.1:{find_free_ports(1)[0]}"
+        side.types(f"comity init {side.home.path.name}.example --address {address} --open")
+    town.start(owner.home)
+    options = ("--automation", "data-steward")
+    # The inviter runs in its project, where the generated policy is saved.
+    inviter = town.script(owner.home, invitee.home, *STUDY, "--keep=days", "--keep-personal=email", *options)
+    town.script(invitee.home, owner.home, "join", inviter.code(), *options).end()
+    assert "separate coalition with each partner" in inviter.end()
+    town.start(invitee.home)
+    wait_for(lambda: sees(invitee.home, owner.home) and sees(owner.home, invitee.home))
+    owner.export("partner_export")
+
+    def aggregate() -> list[str]:
+        caplog.clear()
+        with invitee.step("totals", "clinic.example/partner_export") as block:
+            rows = block.read("clinic.example/partner_export")
+            block.write("totals", rows.groupby("email", as_index=False).days.sum())
+        return list(pd.read_parquet(invitee.folder / "data/totals.parquet"))
+
+    assert aggregate() == ["days"]
+    (warning,) = (message for message in caplog.messages if "INCOMPLETE" in message)
+    review, publish = re.findall("`(comity policy .*?)`", warning)
+    (name,) = re.findall(r"comity/\S+\.toml", warning)
+    (entry,) = re.findall(r"\n\[\[assets\]\].*?\n\n", warning, re.DOTALL)
+    file = invitee.folder / name
+
+    assert review in invitee.types(f"{publish} --yes", status=2)
+    assert not list(owner.home.path.rglob("proposals/*"))
+    invitee.types(f"{review} --check")
+    assert not file.parent.exists()
+    assert publish in invitee.types(review)
+    file.write_text(file.read_text() + entry)
+    assert "add --yes" in invitee.types(publish, status=2)
+    owner.sign_as_told(invitee.types(f"{publish} --yes"), invitee)
+    owner.export("partner_export")
+    assert aggregate() == ["email", "days"]
+    assert "INCOMPLETE" not in caplog.text
+
+    # The owner's file is now outdated. It gains the invitee's entry, and so does a file that is created anew.
+    assert "totals" not in (owner.folder / name).read_text()
+    shutil.rmtree(file.parent)
+    owner.types(review, status=1)  # Its export has undecided columns.
+    invitee.types(review)
+    for side in (owner, invitee):
+        assert "already active" in side.types(publish)
+
+
 def codes_of(inviter: Running) -> list[str]:
     return re.findall(r"comity1\w+", inviter.until('"until"' if inviter.keyboard is None else "expires at"))
 
@@ -526,7 +582,7 @@ def test_six_members_create_coalition_with_three_commands_each(
     scripts.pop().process.kill()
     person = town.run(homes[1], "coalition", "join", codes[0], automation, terminal=True)
     person.answer(f"Does every founding member see {fingerprint}", "y")
-    inviter.end()
+    assert "separate coalition with each partner" not in inviter.end()
     for newcomer in (person, *scripts, town.run(homes[5], "coalition", "join", codes[4], automation)):
         assert "The running node has loaded the coalition" in newcomer.end()
     assert len({study_of(home).file.coalition for home in homes}) == 1
