@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from comity.node.audit.rows import DELIVERY_OUTCOME, ReportRow
 from comity.node.audit.wording import Wording
+from comity.node.derived_state.disclosure_rules import How, get_basis
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.recipient_changes import read_recipient_change
 from comity.protocol.serialization.name_escaping import unescape_asset_names
@@ -27,13 +28,19 @@ def set_recipient_fields(row: ReportRow, record: StoredRecord, details: bytes, w
 
 def find_basis(row: ReportRow, member: str) -> str:
     """Return on whose word a row of `member`'s report shows a disclosure, or an empty string if it shows none."""
-    is_written = bool(row.decision and row.versions)
-    if row.member != member:
-        if row.outcome == "copied":
-            return "stated"
-        return "stated" if is_written and (row.classes_left or member in row.owners) else ""
-    if row.outcome in ("copied", DELIVERY_OUTCOME):
-        return "observed"
+    if (how := _classify_row(row, member)) is None:
+        return ""
+    return get_basis(
+        how, is_own_record=row.member == member, has_declared_recipient=bool(row.declared_recipient)
+    )
+
+
+def _classify_row(row: ReportRow, member: str) -> How | None:
+    is_own, is_written = row.member == member, bool(row.decision and row.versions)
+    if row.outcome == "copied":
+        return "copy" if is_own else "forward"
+    if is_own and row.outcome == DELIVERY_OUTCOME:
+        return "delivery"
     if is_written and row.classes_left:
-        return "declared" if row.declared_recipient else "observed"
-    return ""
+        return "export"
+    return "use" if is_written and not is_own and member in row.owners else None

@@ -94,6 +94,8 @@ class IntentSummary(TypedDict):
     """The environment that the result belongs to, such as `production`."""
     standing: IntentStatus
     """The status of the intent."""
+    has_started: bool
+    """Whether this node has a record that the step started. A partner's step may have started without it."""
     own_vote: str
     """Your organization's vote on a partner's intent. Empty for your own intents."""
     requester: str

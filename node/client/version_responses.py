@@ -515,10 +515,16 @@ class AssetUse(TypedDict):
     """The number of these steps with no result on this node. Your own steps wrote nothing. For a partner's steps, this
     node has not received the result.
     """
+    unconfirmed: int
+    """The number of these steps that a partner requested, and that this node has no record of starting. They may never
+    have run.
+    """
+    basis: str
+    """`observed` for your organization's steps, or `stated` if the entry is based on a partner's records."""
     first: int
-    """When the first of these steps ran."""
+    """When the first of these steps ran or, if it has no result, was requested."""
     last: int
-    """When the last of these steps ran."""
+    """When the last of these steps ran or, if it has no result, was requested."""
     intent: str
     """The ID of the last step's intent."""
 
@@ -540,6 +546,21 @@ class PartnerCopy(TypedDict):
     """The SPIFFE IDs of the people who approved this version. Approvals that cover all versions are not listed."""
     fetched: bool
     """True if the member fetched the table from the writer's node, or false if the writer made the copy."""
+    basis: str
+    """`observed` if your node recorded the copy, or `stated` if a partner did."""
+
+
+class ExportDelivery(TypedDict):
+    """Versions of an asset that `comity export` uploaded to one destination."""
+
+    to: str
+    """The path or URL of the file, without credentials. Empty if the node no longer has the destination."""
+    versions: int
+    """The number of versions that were delivered."""
+    last: int
+    """When the most recent of these versions was delivered."""
+    basis: str
+    """Always `observed`. Comity wrote the file to the destination, but can't see who reads it there."""
 
 
 class OnwardDelivery(TypedDict):
@@ -555,6 +576,8 @@ class OnwardDelivery(TypedDict):
     """The number of versions that were passed on."""
     last: int
     """When the most recent of these versions was first delivered."""
+    basis: str
+    """`stated` if a partner recorded the delivery, or `observed` if your organization passed the versions on."""
 
 
 class ResultPreviewEntry(TypedDict):
@@ -609,6 +632,10 @@ class AssetUses(TypedDict):
     """The number of additional copies that are not listed."""
     onward: list[OnwardDelivery]
     """The onward deliveries that this node has records of, most recent first."""
+    deliveries: list[ExportDelivery]
+    """The destinations to which `comity export` delivered the asset, most recent first."""
+    deliveries_more: int
+    """The number of additional destinations that are not listed."""
     looks: list[ResultPreviewEntry]
     """The previews of result rows by people in your organization, most recent first."""
     looks_more: int

@@ -36,8 +36,12 @@ def classify_copy(
     return "answer" if is_site_response_asset(asset) else "copy", recipient
 
 
-def get_basis(how: How, *, has_declared_recipient: bool = False) -> Basis:
-    """Return on whose word a disclosure is listed. Comity observes that an export is written, but not who gets it."""
-    if how in ("use", "forward"):
+def get_basis(how: How, *, is_own_record: bool, has_declared_recipient: bool = False) -> Basis:
+    """Return on whose word a disclosure is listed, given whether this organization's node signed the evidence.
+
+    Comity observes that an export is written, but not who gets it. A delivery is observed, because `comity export`
+    itself writes and hashes the file. Its row names the destination, and not whoever controls that destination.
+    """
+    if not is_own_record:
         return "stated"
     return "declared" if how == "export" and has_declared_recipient else "observed"

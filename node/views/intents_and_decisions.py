@@ -41,6 +41,7 @@ from comity.node.derived_state.intent_status import (
 )
 from comity.node.derived_state.query_approvals import list_standing_declines
 from comity.node.derived_state.step_responses import build_outputs_from_claims, build_step_response
+from comity.node.derived_state.step_starts import has_started
 from comity.node.messages.coded_reasons import convert_need_to_reason, convert_obligation_to_reason
 from comity.node.views.intent_evidence import describe_intent_evidence
 from comity.node.views.paging import LISTED_MAX, list_recent_records
@@ -86,6 +87,7 @@ def build_intent_summary(core: CoalitionCore, record: VerifiedRecord[Intent]) ->
         "at": record.header.at,
         "realm": record.header.realm,
         "standing": get_intent_status(core, record),
+        "has_started": has_started(core, record.id, record.member),
         "own_vote": get_strictest_vote_outcome(vote) if vote is not None else "",
         "requester": body.requester,
         "purpose": body.purpose,

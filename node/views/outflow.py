@@ -1,186 +1,347 @@
 """Lists, for the web UI, the data that has recently left the organization.
 
-This covers exports, copies, pooled query results, partners' uses, agents' queries, and external effects, as far as the
-records show them. This code runs on the worker thread.
+This covers exports and their deliveries, copies, pooled query results, partners' uses and forwards, agents' queries,
+and external effects, as far as the records show them. This code runs on the worker thread.
 
-The web UI requests the list again after every change, so each record is read only once per node process. Records are
-not verified again, because they were verified when they were stored.
+The web UI requests the list again after every change, so a record is read again only if its meaning may have changed.
+Most records are not verified again, because they were verified when they were stored.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Generator, Iterator
-from functools import partial
-from typing import Final, Literal, NamedTuple
+from collections.abc import Generator, Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
-from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
+from comity.attestation.state_machines.releases import RELEASED_TO, is_fetch_permission_only
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.deliveries import find_route
+from comity.node.derived_state.disclosure_rules import How, classify_copy
+from comity.node.derived_state.step_starts import find_output_start, has_started
 from comity.node.store.rows import RecordRow
-from comity.node.views.uses import iter_record_batches, list_copy_approvers, may_have_read_inputs
+from comity.node.store.state_rows import DeliveryRow
+from comity.node.views.uses import (
+    find_delivered_destination,
+    list_copy_approvers,
+    list_forward_approvers,
+    may_have_read_inputs,
+)
 from comity.node.views.version_disclosures import Contents, Disclosure, DisclosureReader, find_record_row
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
-from comity.protocol.pooling.records import (
-    OFFER_EXTRACT_MEDIA_TYPE,
-    is_site_response_asset,
-)
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
+from comity.protocol.serialization.envelope import Header
 from comity.protocol.serialization.name_escaping import AssetName
 
 BATCH_SIZE: Final = 25
 """The number of records to read before yielding to other work. They take about a hundredth of a second."""
+_EVIDENCE_KINDS: Final = ("intent", "observation", "actuation")
+"""The kinds of records that can show a disclosure."""
+_PROGRESS_KINDS: Final = ("vote", "permit", "refusal", "start", "actuation", "observation")
+"""The kinds of records that can change what an earlier intent or version shows."""
 
 
 class EgressPath(NamedTuple):
     """One route by which an asset's data left the organization.
 
-    `to` is the receiving member or agent. It is empty for an export, and for a step's side effect outside the pipeline,
-    such as sending a message.
+    `to` is the receiving member or agent, or a delivery's destination. It is empty for an export, and for a step's side
+    effect outside the pipeline, such as sending a message.
     """
 
     asset: str
-    how: Literal["export", "copy", "answer", "use", "agent", "effect"]
+    how: How
     to: str
 
 
 class Egress(NamedTuple):
-    """A route, together with what was sent by it and who allowed that, if a version was sent."""
+    """A route, together with what was sent by it and who allowed that, if a version was sent.
+
+    Attributes:
+        via: for a forward, the partner that sent the version.
+        derived_from: for a forward, this organization's assets that the version is known to be derived from.
+        is_confirmed: false for a partner's step that isn't known to have started, and for a version of `comity export`
+            whose upload wasn't reported.
+    """
 
     path: EgressPath
     disclosure: Disclosure = Disclosure()
     copy_approved_by: tuple[str, ...] = ()
+    via: str = ""
+    derived_from: tuple[str, ...] = ()
+    is_confirmed: bool = True
 
 
-class LatestEgress(NamedTuple):
-    """When data last left by a route, and the ID of the version or intent that explains it."""
+class _Event(NamedTuple):
+    """One disclosure. `key` identifies the version or step, and is the same in all of the node's coalitions."""
 
+    egress: Egress
     at: int
     record: bytes
+    key: Hashable
+
+
+@dataclass(slots=True)
+class EgressHistory:
+    """When data last left by a route, the ID of the version or intent that explains it, and the keys of all events."""
+
+    at: int = 0
+    record: bytes = b""
+    events: set[Hashable] = field(default_factory=set[Hashable])
 
 
 class EgressTracker:
     """An incrementally updated index of how and when data left the organization, in one coalition."""
 
     def __init__(self) -> None:
-        self._last_rows = {"intent": 0, "observation": 0, "actuation": 0}
+        self._last_evidence = dict.fromkeys(_EVIDENCE_KINDS, 0)
         """The row number of the last record that was read, by record kind."""
-        self._candidates = defaultdict[Egress, list[tuple[int, int, str]]](list)
-        """For each egress path, the records that may show that it was used. Each entry has the record's time, its row
-        number, and the output whose work must have started.
-        """
+        self._last_progress = dict[str, int]()
+        self._events = dict[bytes, list[_Event]]()
+        """The disclosures that each record shows, by the record's ID."""
+        self._stale = set[bytes]()
+        """The records to read again, because a related record has arrived or is still missing."""
 
-    def find_egress_since(
-        self, core: CoalitionCore, since: int
-    ) -> Generator[None, None, dict[Egress, LatestEgress]]:
-        """Return when data last left the organization by each route, such as an export or a copy to a partner.
+    def add_egress_since(
+        self, core: CoalitionCore, since: int, found: dict[Egress, EgressHistory]
+    ) -> Iterator[None]:
+        """Add to `found` the routes by which data left the organization at or after the time `since`.
 
-        Only routes that were used at or after the time `since` are included. This is a generator that yields between
-        batches of records, so that other work can run.
+        This is a generator that yields between batches of records, so that other work can run.
         """
         # A step can start days after it was requested.
         requested_since = since - VOTE_REQUEST_AGE_S_MAX
-        reader, disclosures = DisclosureReader(), dict[bytes, Disclosure]()
-        for kind, after in self._last_rows.items():
-            row_numbers = core.store.list_row_numbers(kind, requested_since, after)
-            for first in range(0, len(row_numbers), BATCH_SIZE):
-                for row in core.store.get_by_row_numbers(row_numbers[first : first + BATCH_SIZE]):
-                    for egress, output in (yield from _find_candidates(core, row, reader, disclosures)):
-                        if egress.path.asset:
-                            self._candidates[egress].append((row.at, row.row_number, output))
-                    self._last_rows[kind] = row.row_number
+        reader = _EventReader(core)
+        yield from self._mark_stale_records(core, requested_since)
+        for number, record_id in enumerate(list(self._stale), 1):
+            if (row := find_record_row(core, record_id)) is not None and row.kind in _EVIDENCE_KINDS:
+                yield from self._index_record(reader, row)
+            else:
+                self._stale.discard(record_id)
+            if number % BATCH_SIZE == 0:
                 yield
-        last, examined = dict[Egress, LatestEgress](), 0
-        for egress, candidates in list(self._candidates.items()):
-            candidates[:] = sorted(candidate for candidate in candidates if candidate[0] >= requested_since)
-            if not candidates:
-                del self._candidates[egress]
-            for _, row_number, output in reversed(candidates):
-                if (examined := examined + 1) % BATCH_SIZE == 0:
-                    yield
-                found = next(iter(core.store.get_by_row_numbers([row_number])), None)
-                if found is not None and (at := _find_egress_time(core, found, output)) >= since:
-                    header = found.read_header() if found.kind == "observation" else None
-                    subjects = core.store.find_existing_ids(header.subject) if header else ()
-                    last[egress] = LatestEgress(at, min(subjects, default=found.id))
-                    break
-        return last
-
-
-def _find_candidates(
-    core: CoalitionCore, row: RecordRow, reader: DisclosureReader, disclosures: dict[bytes, Disclosure]
-) -> Generator[None, None, set[tuple[Egress, str]]]:
-    """Return the routes that a record may be evidence for, each with the output whose work must have started, if any.
-
-    `disclosures` is a cache of the versions that partners' intents read.
-    """
-    is_own = row.member == core.identity.member
-    if row.kind == "observation":
-        return {(egress, "") for egress in _iter_copies(core, row, reader)} if is_own else set()
-    if row.kind == "actuation":
-        if not is_own or not reader.is_first_export_record(core, row):
-            return set()
-        return {(egress, "") for egress in (yield from _describe_export(core, row, reader))}
-    if (intent := row.read_body(Intent)) is None:
-        return set()
-    if is_own:
-        return {(Egress(path), output) for path, output in _iter_own_egress_paths(intent)}
-    uses = set[tuple[Egress, str]]()
-    for version in intent.collect_input_ids():
-        if version not in disclosures:
-            disclosures[version] = reader.read(core, find_record_row(core, version))
-            if len(disclosures) % BATCH_SIZE == 0:
+        for kind, after in self._last_evidence.items():
+            for rows in _iter_row_batches(core, core.store.list_row_numbers(kind, requested_since, after)):
+                for row in rows:
+                    yield from self._index_record(reader, row)
+                    self._last_evidence[kind] = row.row_number
                 yield
-        if not is_site_response_asset(asset := disclosures[version].asset):
-            uses.add((Egress(EgressPath(asset, "use", row.member), disclosures[version]), ""))
-    return uses
+        for number, (record_id, events) in enumerate(list(self._events.items()), 1):
+            if all(event.at < requested_since for event in events):
+                del self._events[record_id]
+            for event in events:
+                if event.at >= since:
+                    history = found.setdefault(event.egress, EgressHistory())
+                    history.at, history.record = max((history.at, history.record), (event.at, event.record))
+                    history.events.add(event.key)
+            if number % BATCH_SIZE**2 == 0:
+                yield
 
-
-def _describe_export(
-    core: CoalitionCore, row: RecordRow, reader: DisclosureReader
-) -> Generator[None, None, set[Egress]]:
-    """Describe an export's version. If it lists no columns, as for an upload step, describe each of its inputs."""
-    export, version = reader.read(core, row), row.read_body(MaterializationRecord)
-    own, contents = export.contents, set[Contents]()
-    for number, input_id in enumerate(
-        version.inputs if version and not (own.columns or own.is_adopted) else ()
-    ):
-        source = reader.read(core, find_record_row(core, input_id))
-        recipients = own.declared_recipients or source.contents.declared_recipients
-        contents.add(
-            source.contents._replace(read_from=source.asset, declared_recipients=recipients, is_adopted=False)
-        )
-        if number % BATCH_SIZE == 0:
+    def _mark_stale_records(self, core: CoalitionCore, since: int) -> Iterator[None]:
+        """Mark the intents and versions that records have arrived about since the previous call."""
+        for kind in _PROGRESS_KINDS:
+            row_numbers = core.store.list_row_numbers(kind, since, self._last_progress.get(kind, 0))
+            for rows in _iter_row_batches(core, row_numbers if kind in self._last_progress else []):
+                for row in rows:
+                    self._stale.update(_list_affected_records(row))
+                yield
+            self._last_progress[kind] = max(row_numbers, default=self._last_progress.get(kind, 0))
             yield
-    path = EgressPath(export.asset, "export", "")
-    return {Egress(path, export._replace(contents=each)) for each in contents or {own}}
+
+    def _index_record(self, reader: _EventReader, row: RecordRow) -> Iterator[None]:
+        events = yield from reader.read_events(row)
+        self._events.pop(row.id, None)
+        if events:
+            self._events[row.id] = [reader.share_egress(event) for event in events]
+        if row.id in reader.incomplete:
+            self._stale.add(row.id)
+        else:
+            self._stale.discard(row.id)
 
 
-def _iter_copies(core: CoalitionCore, row: RecordRow, reader: DisclosureReader) -> Iterator[Egress]:
-    body = row.read_body(Observation)
-    if body is None or body.claim != RELEASED_TO or is_fetch_permission_only(body):
-        return
-    header = row.read_header()
-    for version in header.subject if header and header.outcome == "observed" else ():
-        disclosure = reader.read(core, find_record_row(core, version))
-        path = _build_copy_egress_path(disclosure.asset, str(body.parameters.get(MEMBER, "")))
-        if path.how == "answer":
-            disclosure = Disclosure(path.asset, authorizations=disclosure.authorizations)
-        yield Egress(path, disclosure, tuple(list_copy_approvers(core, version, body)))
+def _iter_row_batches(core: CoalitionCore, row_numbers: list[int]) -> Iterator[list[RecordRow]]:
+    for first in range(0, len(row_numbers), BATCH_SIZE):
+        yield core.store.get_by_row_numbers(row_numbers[first : first + BATCH_SIZE])
 
 
-def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
-    """Build the `EgressPath` that represents sending a copy of `asset` to the partner `to`.
+def _list_affected_records(row: RecordRow) -> tuple[bytes, ...]:
+    """Return the intent whose progress a record shows, or the version whose delivery it reports."""
+    if row.kind in ("start", "actuation"):
+        work = row.read_body(Start) if row.kind == "start" else row.read_body(MaterializationRecord)
+        return (work.intent,) if work is not None else ()
+    if row.kind == "observation" and getattr(row.read_body(Observation), "claim", "") != DELIVERY_CLAIM:
+        return ()
+    return header.subject if (header := row.read_header()) is not None else ()
 
-    Responses to pooled queries are listed under the queried table's name, so all responses for one table count as one
-    route.
+
+class _EventReader:
+    """Reads the disclosures that one coalition's records show. Its caches are valid for one update of the index.
+
+    Attributes:
+        incomplete: the IDs of partners' records of copies for which a version or a decision is missing.
     """
-    return (
-        EgressPath(AssetName.from_id(asset).parts[1], "answer", to)
-        if is_site_response_asset(asset)
-        else EgressPath(asset, "copy", to)
-    )
+
+    def __init__(self, core: CoalitionCore) -> None:
+        self.incomplete = set[bytes]()
+        self._core = core
+        self._member = core.identity.member
+        self._reader = DisclosureReader()
+        self._inputs = dict[bytes, Disclosure]()
+        self._sources = dict[bytes, tuple[set[str], bool]]()
+        self._egresses = dict[Egress, Egress]()
+
+    def share_egress(self, event: _Event) -> _Event:
+        """Make equal routes use one object, so that the index doesn't store a list of columns for each event."""
+        return event._replace(egress=self._egresses.setdefault(event.egress, event.egress))
+
+    def read_events(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+        if row.kind == "observation":
+            return (yield from self._read_observation(row))
+        if row.kind == "actuation":
+            return (yield from self._read_export(row))
+        if (intent := row.read_body(Intent)) is None:
+            return []
+        if row.member == self._member:
+            return list(self._iter_own_step_events(row, intent))
+        return (yield from self._read_partner_uses(row, intent))
+
+    def _read_partner_uses(self, row: RecordRow, intent: Intent) -> Generator[None, None, list[_Event]]:
+        read = set[Disclosure]()
+        for version in intent.collect_input_ids():
+            if version not in self._inputs:
+                self._inputs[version] = self._reader.read(self._core, find_record_row(self._core, version))
+                if len(self._inputs) % BATCH_SIZE == 0:
+                    yield
+            if (asset := self._inputs[version].asset) and not is_site_response_asset(asset):
+                read.add(self._inputs[version])
+        if not read or not may_have_read_inputs(self._core, row):
+            return []
+        is_confirmed = has_started(self._core, row.id, row.member)
+        uses = (
+            Egress(EgressPath(each.asset, "use", row.member), each, is_confirmed=is_confirmed)
+            for each in read
+        )
+        return [_Event(use, row.at, row.id, row.id) for use in uses]
+
+    def _read_export(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+        """Describe an export's version. If it lists no columns, as for an upload step, describe each of its inputs."""
+        core, reader = self._core, self._reader
+        version = row.read_body(MaterializationRecord) if row.member == self._member else None
+        if version is None or not reader.is_first_export_record(core, row):
+            return []
+        export = reader.read(core, row)
+        own, contents = export.contents, set[Contents]()
+        for number, input_id in enumerate(() if own.columns or own.is_adopted else version.inputs):
+            source = reader.read(core, find_record_row(core, input_id))
+            recipients = own.declared_recipients or source.contents.declared_recipients
+            contents.add(
+                source.contents._replace(
+                    read_from=source.asset, declared_recipients=recipients, is_adopted=False
+                )
+            )
+            if number % BATCH_SIZE == 0:
+                yield
+        is_confirmed = not _is_awaiting_delivery(core, row.id, version)
+        egress = Egress(EgressPath(export.asset, "export", ""), is_confirmed=is_confirmed)
+        exports = (egress._replace(disclosure=export._replace(contents=each)) for each in contents or {own})
+        return [_Event(each, row.at, row.id, _get_version_key(version)) for each in exports]
+
+    def _read_observation(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+        body, header, events = row.read_body(Observation), row.read_header(), list[_Event]()
+        if body is None or header is None or header.outcome != "observed" or is_fetch_permission_only(body):
+            return events
+        is_own = row.member == self._member
+        if body.claim != RELEASED_TO and not (is_own and body.claim == DELIVERY_CLAIM):
+            return events
+        for subject in header.subject:
+            found = find_record_row(self._core, subject)
+            version = found.read_body(MaterializationRecord) if found and found.kind == "actuation" else None
+            if found is None or version is None:
+                if not is_own:
+                    self.incomplete.add(row.id)
+                continue
+            egress = yield from self._describe_transfer(row.id, header, body, found, version)
+            if egress is not None:
+                events.append(_Event(egress, row.at, subject, _get_version_key(version)))
+        return events
+
+    def _describe_transfer(
+        self, record: bytes, header: Header, body: Observation, row: RecordRow, version: MaterializationRecord
+    ) -> Generator[None, None, Egress | None]:
+        """Describe the delivery, copy, or forward that an observation states about the version in `row`."""
+        core = self._core
+        if body.claim == DELIVERY_CLAIM:
+            path = EgressPath(version.asset, "delivery", find_delivered_destination(core, row.id))
+            return Egress(path, self._reader.read(core, row)) if row.member == self._member else None
+        if (copy := classify_copy(self._member, header, body, row.member, version.asset)) is None:
+            return None
+        path = EgressPath(version.asset, *copy)
+        if path.how != "forward":
+            path, disclosure = path._replace(asset=_get_listed_name(path.asset)), self._reader.read(core, row)
+            if path.how == "answer":
+                disclosure = Disclosure(path.asset, authorizations=disclosure.authorizations)
+            return Egress(path, disclosure, tuple(list_copy_approvers(core, row.id, body)))
+        if row.id not in self._sources:
+            self._sources[row.id] = yield from _find_own_sources(core, version)
+        sources, is_complete = self._sources[row.id]
+        if not is_complete:
+            self.incomplete.add(record)
+        state = getattr(row.read_header(), "governance", None)
+        if not sources and (state is None or self._member not in state.owners):
+            return None
+        disclosure = self._reader.read_any_version(core, row)
+        if not all(authorization.epoch for authorization in disclosure.authorizations):
+            self.incomplete.add(record)
+        approvers = list_forward_approvers(core, path.asset, path.to, header.at)
+        return Egress(path, disclosure, tuple(approvers), row.member, tuple(sorted(sources)))
+
+    def _iter_own_step_events(self, row: RecordRow, intent: Intent) -> Iterator[_Event]:
+        for path, output in _iter_own_egress_paths(intent):
+            if (started := find_output_start(self._core, row.id, output)) is None:
+                continue
+            linked = list_linked_intents(self._core, row.id)
+            disclosure = self._reader.read_extract(linked, output) if path.how == "agent" else Disclosure()
+            yield _Event(Egress(path, disclosure), started[0], row.id, linked[0][1])
+
+
+def _is_awaiting_delivery(core: CoalitionCore, version_id: bytes, version: MaterializationRecord) -> bool:
+    """Check whether `comity export` committed a version, but hasn't reported that it uploaded the file."""
+    if find_route(core, version.intent) is None:
+        return False
+    return core.store.find(DeliveryRow, version_id) is None
+
+
+def _find_own_sources(
+    core: CoalitionCore, version: MaterializationRecord
+) -> Generator[None, None, tuple[set[str], bool]]:
+    """Return this organization's nearest assets in a partner's lineage, and whether no record on the way is missing."""
+    sources, is_complete = set[str](), True
+    pending, seen = list(version.inputs), set(version.inputs)
+    while pending:
+        row = find_record_row(core, pending.pop())
+        source = row.read_body(MaterializationRecord) if row is not None else None
+        if row is None or source is None:
+            is_complete = False
+        elif row.member == core.identity.member:
+            sources.add(_get_listed_name(source.asset))
+        else:
+            pending += set(source.inputs) - seen
+            seen.update(source.inputs)
+        if (len(seen) - len(pending)) % BATCH_SIZE == 0:
+            yield
+    return sources, is_complete
+
+
+def _get_version_key(version: MaterializationRecord) -> Hashable:
+    return version.asset, version.partition, version.generation
+
+
+def _get_listed_name(asset: str) -> str:
+    """Return an asset's ID, or for a response to a pooled query the table's name, so that its responses are one row."""
+    return AssetName.from_id(asset).parts[1] if is_site_response_asset(asset) else asset
 
 
 def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
@@ -198,23 +359,3 @@ def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
         # The effect of `comity export` is listed with its version, if there is one.
         if group.external_effect and intent.run.orchestrator != EXPORT_ORCHESTRATOR:
             yield EgressPath(group.asset, "effect", ""), group.asset
-
-
-def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
-    """Return the time at which a record shows data leaving the organization, or 0 if it doesn't show that.
-
-    - For a copy or an export, this is the record's timestamp.
-    - For this organization's intent, it is the time at which work on the asset `output` started.
-    - For a partner's intent, it is the intent's timestamp, provided that the step may have run.
-    """
-    if not output:
-        return row.at if row.kind != "intent" or may_have_read_inputs(core, row) else 0
-    permits = (filed.id for filed in core.store.list_rows_by_subject(row.id) if filed.kind == "permit")
-    rows = (
-        e
-        for permit in permits
-        for page in iter_record_batches(partial(core.store.list_rows_by_subject, permit))
-        for e in page
-    )
-    starts = ((e.at, e.read_body(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
-    return next((at for at, start in starts if start is not None and start.asset == output), 0)

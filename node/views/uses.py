@@ -19,8 +19,8 @@ from comity.attestation.state_machines.invalidation import is_version_out_of_dat
 from comity.attestation.state_machines.releases import (
     MEMBER,
     RELEASED_TO,
+    compute_release_subject,
     is_fetch,
-    is_fetch_permission_only,
     list_copy_approval_ids,
 )
 from comity.node.client.governance_schemas import ALL_MEMBERS
@@ -31,12 +31,16 @@ from comity.node.core.crossings import compute_crossing_key
 from comity.node.derived_state.approvers import get_signer_name
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
+from comity.node.derived_state.deliveries import find_delivery
+from comity.node.derived_state.disclosure_rules import classify_copy, get_basis
 from comity.node.derived_state.record_lookup import resolve_record_id
+from comity.node.derived_state.step_starts import has_started
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.messages.version_states import DELETION_LIMITS_MESSAGE
 from comity.node.store.rows import RecordRow, iter_pages
 from comity.node.views.key_holders import KeyHolderCollector
 from comity.protocol.bodies.contradictions import get_version_slot
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -60,6 +64,7 @@ if TYPE_CHECKING:
         AssetUses,
         DerivedAsset,
         DerivedAssetsResponse,
+        ExportDelivery,
         OnwardDelivery,
         OutOfDateAsset,
         PartnerCopy,
@@ -161,11 +166,11 @@ def iter_record_batches(query: Callable[[int, int], list[RecordRow]]) -> Iterato
 
 
 def _iter_partner_copies(
-    core: CoalitionCore, version: bytes, signer: str = ""
+    core: CoalitionCore, version: bytes, writer: str, asset: str, owner: str | None = None
 ) -> Iterator[tuple[int, str, Observation]]:
     """Iterate over the copies of a version that partners received, as `(time, partner, record)` tuples.
 
-    A partner's first download counts as a copy. If `signer` is set, only the records signed by that member are read.
+    A partner's first download counts as a copy. Copies that went back to the data's `owner` are left out.
 
     A node that was restored from a backup can record the same copy twice, so only the earliest record of each copy is
     used.
@@ -173,10 +178,9 @@ def _iter_partner_copies(
     first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
         body = row.read_body(Observation) if row.kind == "observation" else None
-        if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
-            if is_fetch_permission_only(body) or signer not in ("", row.member):
-                continue
-            member = str(body.parameters.get(MEMBER, ""))
+        header = row.read_header() if body is not None else None
+        if body and header and (copy := classify_copy(owner or writer, header, body, writer, asset)):
+            member = copy[1]
             key = member, is_fetch(body)
             if key not in first or row.at < first[key][0]:
                 first[key] = row.at, member, body
@@ -205,19 +209,45 @@ def list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) 
     )
 
 
+def list_forward_approvers(core: CoalitionCore, asset: str, member: str, at: int) -> list[str]:
+    """Return who in this organization had approved, at the time `at`, that `member` gets a partner's asset."""
+    names = set[str]()
+    about = core.store.find_by_subject(
+        compute_release_subject(asset), "observation", member=core.identity.member
+    )
+    for approval in core.record_set.get_all([record.id for record in about], Observation):
+        header, body = approval.header, approval.body
+        if (body.claim, header.outcome) != (RELEASED_TO, "approved") or not header.at <= at < body.not_after:
+            continue
+        # Only the organization's key can consent for it, and a later revocation doesn't undo the consent.
+        is_consent = header.key in core.record_set.epoch.get_organization_key_ids(approval.member)
+        is_revoked = any(
+            adverse.header.kind == "revocation" and adverse.header.at < at
+            for adverse in core.record_set.list_adverse_records({approval.id})
+        )
+        if is_consent and not is_revoked and body.parameters.get(MEMBER) in (member, ALL_MEMBERS):
+            names.add(get_signer_name(core, approval))
+    return sorted(names)
+
+
+def find_delivered_destination(core: CoalitionCore, version: bytes) -> str:
+    """Return where `comity export` delivered a version, or an empty string if this node doesn't know."""
+    record = core.record_set.get(version, MaterializationRecord)
+    found = find_delivery(core, record) if record is not None else None
+    return found[1].destination if found is not None else ""
+
+
+def _iter_own_observations(core: CoalitionCore, version: bytes, claim: str) -> Iterator[RecordRow]:
+    for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
+        is_own = (row.kind, row.member) == ("observation", core.identity.member)
+        if is_own and (body := row.read_body(Observation)) is not None and body.claim == claim:
+            yield row
+
+
 def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
     """Yield `(time, person)` for each time that someone in this organization previewed a version's rows."""
-    for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
-        body = (
-            row.read_body(Observation)
-            if (row.kind, row.member) == ("observation", core.identity.member)
-            else None
-        )
-        if (
-            body is not None
-            and body.claim == PREVIEW_CLAIM
-            and (preview := core.record_set.get(row.id)) is not None
-        ):
+    for row in _iter_own_observations(core, version, PREVIEW_CLAIM):
+        if (preview := core.record_set.get(row.id)) is not None:
             yield row.at, get_signer_name(core, preview)
 
 
@@ -262,6 +292,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
     copies = sorted(
         collector.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
     )
+    deliveries = sorted(collector.deliveries.values(), key=lambda row: (row["last"], row["to"]), reverse=True)
     yield {
         "asset": target.asset,
         "partition": target.partition,
@@ -270,6 +301,8 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
         "onward": onward,
+        "deliveries": deliveries[:LISTED_MAX],
+        "deliveries_more": max(0, len(deliveries) - LISTED_MAX),
         "looks": sorted(collector.previews, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(collector.previews) - LISTED_MAX),
         "keys": collector.keys.list_holders(),
@@ -294,12 +327,21 @@ def _find_onward_deliveries(
             writer = derived.row.member
             if not derived.is_new or writer == owner:
                 continue
-            for at, receiver, _ in _iter_partner_copies(derived.core, derived.row.id, writer):
-                if at in period and receiver != owner:
+            for at, receiver, _ in _iter_partner_copies(
+                derived.core, derived.row.id, writer, derived.body.asset, owner
+            ):
+                if at in period:
                     times.setdefault((derived.body.asset, writer, receiver), {})[derived.row.id] = at
         yield None
     deliveries: list[OnwardDelivery] = [
-        {"asset": name, "member": writer, "to": receiver, "versions": len(sent), "last": max(sent.values())}
+        {
+            "asset": name,
+            "member": writer,
+            "to": receiver,
+            "versions": len(sent),
+            "last": max(sent.values()),
+            "basis": get_basis("forward", is_own_record=writer == core.identity.member),
+        }
         for (name, writer, receiver), sent in times.items()
     ]
     return sorted(deliveries, key=lambda row: (row["last"], row["asset"], row["to"]), reverse=True)
@@ -319,6 +361,8 @@ class _UsesCollector:
         self.copies: dict[tuple[bytes, str, bool], PartnerCopy] = {}
         """The copies, keyed by version, member, and whether the member fetched the copy."""
         self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
+        self.deliveries: dict[str, ExportDelivery] = {}
+        """The deliveries of `comity export`, keyed by destination."""
         self._slots: dict[bytes, tuple[str, str, int]] = {}
         """The writer, partition, and generation of each selected version."""
         self.previews: list[ResultPreviewEntry] = []
@@ -335,7 +379,7 @@ class _UsesCollector:
         """The times of this organization's results whose intent record had not been seen yet, keyed by intent ID."""
 
     def add_version(self, row: RecordRow) -> None:
-        """Add a version of the asset, along with the records of its copies and of previews of its rows."""
+        """Add a version of the asset, along with the records of its copies, its delivery, and previews of its rows."""
         body = row.read_body(MaterializationRecord)
         if body is None:
             return
@@ -347,14 +391,25 @@ class _UsesCollector:
             row, body, self._get_credential_holder(body.metering.authority)[0] if body.seal else ""
         )
         self._slots[row.id] = row.member, body.partition, body.generation
-        for at, member, copy in _iter_partner_copies(self._core, row.id):
+        for at, member, copy in _iter_partner_copies(self._core, row.id, row.member, body.asset):
             self._copy_records[row.id, member, is_fetch(copy)] = copy
             self._add_copy(row.id, member, at, fetched=is_fetch(copy))
+        delivery = next(_iter_own_observations(self._core, row.id, DELIVERY_CLAIM), None)
+        if delivery is not None and delivery.at in self._period:
+            self._add_delivery(find_delivered_destination(self._core, row.id), delivery.at)
         for at, who in _iter_previews(self._core, row.id):
             if at in self._period:
                 self.previews.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
+
+    def _add_delivery(self, destination: str, at: int) -> None:
+        basis = get_basis("delivery", is_own_record=True)
+        entry = self.deliveries.setdefault(
+            destination, {"to": destination, "versions": 0, "last": at, "basis": basis}
+        )
+        entry["versions"] += 1
+        entry["last"] = max(entry["last"], at)
 
     def add_share_release(self, row: RecordRow) -> None:
         """Add a record that says that the writer's node handed out the asset's decryption keys or files."""
@@ -377,7 +432,7 @@ class _UsesCollector:
         if key in self.copies:
             self.copies[key]["at"] = max(at, self.copies[key]["at"])
             return
-        (_, partition, generation), copy = self._slots[version], self._copy_records.get(key)
+        (writer, partition, generation), copy = self._slots[version], self._copy_records.get(key)
         self.copies[key] = {
             "to": member,
             "at": at,
@@ -386,6 +441,7 @@ class _UsesCollector:
             "actuation": version.hex(),
             "approved_by": list_copy_approvers(self._core, version, copy) if copy is not None else [],
             "fetched": fetched,
+            "basis": get_basis("copy", is_own_record=writer == self._core.identity.member),
         }
 
     def add_reader(self, row: RecordRow) -> None:
@@ -420,6 +476,7 @@ class _UsesCollector:
         for number, row in enumerate(open_requests):
             intent_body = row.read_body(Intent)
             if intent_body is not None and may_have_read_inputs(self._core, row):
+                is_confirmed = has_started(self._core, row.id, row.member)
                 for group in intent_body.classes:
                     if not group.collect_input_ids().isdisjoint(version_ids):
                         self._count_use(
@@ -429,6 +486,7 @@ class _UsesCollector:
                             intent_body.purpose,
                             group.asset,
                             without_result=1,
+                            is_confirmed=is_confirmed,
                         )
             if number % BATCH_SIZE == 0:
                 yield
@@ -451,6 +509,8 @@ class _UsesCollector:
         purpose: str,
         asset: str,
         without_result: int = 0,
+        *,
+        is_confirmed: bool = True,
     ) -> None:
         who, kind = self._get_credential_holder(authority)
         if is_site_response_asset(asset):
@@ -466,12 +526,15 @@ class _UsesCollector:
                 "asset": asset,
                 "steps": 0,
                 "without_result": 0,
+                "unconfirmed": 0,
+                "basis": get_basis("use", is_own_record=row.member == self._core.identity.member),
                 "first": row.at,
                 "last": 0,
                 "intent": "",
             }
         use["steps"] += 1
         use["without_result"] += without_result
+        use["unconfirmed"] += not is_confirmed
         use["first"] = min(use["first"], row.at)
         if row.at >= use["last"]:
             use["last"], use["intent"] = row.at, intent.hex()
@@ -518,14 +581,13 @@ def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
     - For a partner's step, the answer is yes if the step has a permit, and no if it was refused.
     - If the decision on a partner's step is unknown, the answer is yes if this organization voted to allow the step.
       Partners send all of their refusals but few of their permits, so the step may well have been permitted.
+
+    Only `has_started` shows that a partner's step did run.
     """
-    about = core.store.list_rows_by_subject(request.id)
-    decided = {row.kind: row.id for row in about if row.member == request.member}
     if request.member == core.identity.member:
-        permits = [row.id for row in about if row.kind == "permit"]
-        return any(
-            row.kind == "start" for permit in permits for row in core.store.list_rows_by_subject(permit)
-        )
+        return has_started(core, request.id, request.member)
+    about = core.store.list_rows_by_subject(request.id)
+    decided = {row.kind for row in about if row.member == request.member}
     if "permit" in decided or "refusal" in decided:
         return "permit" in decided
     own_votes = (row for row in about if row.kind == "vote" and row.member == core.identity.member)
@@ -617,7 +679,7 @@ def _add_version_if_out_of_date(
     copies = [
         (member, copy)
         for coalition_core, i in records
-        for _, member, copy in _iter_partner_copies(coalition_core, i)
+        for _, member, copy in _iter_partner_copies(coalition_core, i, actuation.member, actuation.body.asset)
     ]
     # A fetch leaves no copy that the writer could delete.
     copied = {member for member, copy in copies if not is_fetch(copy)}
@@ -731,8 +793,9 @@ def _iter_lineage_keys(
 
 
 def _add_derived_asset(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
-    copied = [member for _, member, _ in _iter_partner_copies(descendant.core, descendant.row.id)]
     asset = descendant.body.asset
+    copies = _iter_partner_copies(descendant.core, descendant.row.id, descendant.row.member, asset)
+    copied = [member for _, member, _ in copies]
     entry = rows.get(asset)
     if entry is None:
         entry = rows[asset] = {

@@ -7,7 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
-from comity.attestation.evaluation.claims import PermittedPartition, match_permitted_partition
+from comity.attestation.evaluation.claims import (
+    PermittedPartition,
+    iter_permitted_partitions,
+    match_permitted_partition,
+)
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
     get_column_labels,
@@ -19,6 +23,7 @@ from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import get_signing_credential
 from comity.node.derived_state.export_entries import is_export_entry
+from comity.node.derived_state.step_starts import find_output_start
 from comity.node.store.rows import RecordRow, build_record_row, compute_slot_subject
 from comity.node.views.column_facts import read_column_masks
 from comity.protocol.bodies.execution import (
@@ -31,6 +36,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -60,7 +66,7 @@ class Authorization(NamedTuple):
 
 
 class Disclosure(NamedTuple):
-    """What all of the node's coalitions have recorded about one of this organization's versions."""
+    """What all of the node's coalitions have recorded about a version, or about an agent's extract."""
 
     asset: str = ""
     contents: Contents = Contents()
@@ -117,21 +123,29 @@ class DisclosureReader:
             return False
         if header.realm.startswith("preview/") or is_pooled_query_pattern(version.asset):
             return False
-        if any(is_class_within(name, OUTGOING) for name in header.governance.data_classes):
-            return True
+        classes = header.governance.data_classes
+        is_outgoing = any(is_class_within(name, OUTGOING) for name in classes)
         # An allowlist makes an export of an asset in any class.
-        if self._list_allowlisted_classes(core).isdisjoint(header.governance.data_classes):
+        if not is_outgoing and self._list_allowlisted_classes(core).isdisjoint(classes):
             return False
+        # The asset's own entry decides, because everything that is derived from an export inherits its class.
         decision = self._read_decision(core, version.permit)
-        governance = self._compile_epoch(core, decision.permit.epoch) if decision else None
+        governance = self._compile_epoch(
+            core, decision.permit.epoch if decision else _find_epoch_at(core, row.at)
+        )
         return governance is not None and any(
             map(is_export_entry, governance.list_asset_rules(version.asset))
         )
 
     def read(self, core: CoalitionCore, row: RecordRow | None) -> Disclosure:
         """Describe a version. The result is empty for any record but one of this organization's versions."""
-        first = row.read_body(MaterializationRecord) if row and row.member == core.identity.member else None
-        if row is None or first is None:
+        return (
+            self.read_any_version(core, row) if row and row.member == core.identity.member else Disclosure()
+        )
+
+    def read_any_version(self, core: CoalitionCore, row: RecordRow) -> Disclosure:
+        """Describe a version, which may be a partner's. The result is empty for any other record."""
+        if (first := row.read_body(MaterializationRecord)) is None:
             return Disclosure()
         columns, classes = first.content.columns, set[tuple[str, str]]()
         data_classes, recipients = set[str](), set[str]()
@@ -157,16 +171,63 @@ class DisclosureReader:
                 recipients.update(
                     rule.declared_recipient for rule in governance.list_asset_rules(first.asset)
                 )
-        masks = read_column_masks(permits, first.content.media_type, list(map(unescape_column_name, columns)))
         contents = Contents(
             columns,
             frozenset(classes),
-            frozenset((name, mask.label) for name, mask in masks.items() if mask.is_applied),
+            _find_replaced_columns(permits, first.content.media_type, columns),
             frozenset(data_classes),
             frozenset(recipients - {""}),
             any(permitted.intent.run.is_adoption for permitted in permits),
         )
         return Disclosure(first.asset, contents, tuple(authorizations))
+
+    def read_extract(self, intents: Iterable[tuple[CoalitionCore, bytes]], extract: str) -> Disclosure:
+        """Describe the columns that an agent's queries could read, given the step's intent in each coalition."""
+        source, classes, data_classes = get_extract_source(extract), set[tuple[str, str]](), set[str]()
+        authorizations, permits = list[Authorization](), list[PermittedPartition]()
+        for core, intent in intents:
+            started = find_output_start(core, intent, extract)
+            decision = self._read_decision(core, started[1].permit) if started else None
+            if started is None or decision is None:
+                continue
+            authorizations.append(Authorization(core, decision.permit.epoch, decision.approved_by))
+            governance = self._compile_epoch(core, decision.permit.epoch)
+            for permitted in iter_permitted_partitions(
+                decision.intent, decision.permit, extract, started[1].partition
+            ):
+                permits.append(permitted)
+                state = permitted.claim.state
+                data_classes.update(state.data_classes)
+                if governance is not None:
+                    classes |= classify_columns(
+                        governance, source, permitted.group.columns, state.column_classes
+                    )
+        if not permits:
+            return Disclosure(source, authorizations=tuple(authorizations))
+        first, *others = (permitted.list_allowed_columns() for permitted in permits)
+        columns = tuple(name for name in first if all(name in allowed for allowed in others))
+        names = set(map(unescape_column_name, columns))
+        contents = Contents(
+            columns,
+            frozenset(pair for pair in classes if pair[0] in names),
+            _find_replaced_columns(permits, permits[0].group.media_type, columns),
+            frozenset(data_classes),
+        )
+        return Disclosure(source, contents, tuple(authorizations))
+
+
+def _find_replaced_columns(
+    permits: Sequence[PermittedPartition], media_type: str, columns: Sequence[str]
+) -> frozenset[tuple[str, str]]:
+    masks = read_column_masks(permits, media_type, list(map(unescape_column_name, columns)))
+    return frozenset((name, mask.label) for name, mask in masks.items() if mask.is_applied)
+
+
+def _find_epoch_at(core: CoalitionCore, at: int) -> bytes:
+    """Return the ID of the latest epoch that is dated `at` or earlier, for a version whose permit was pruned."""
+    epochs = core.record_set.epochs
+    earlier = (epoch_id for epoch_id in epochs if epochs[epoch_id].body.started <= at)
+    return max(earlier, key=lambda epoch_id: epochs[epoch_id].number, default=b"")
 
 
 def find_record_row(core: CoalitionCore, record_id: bytes) -> RecordRow | None:

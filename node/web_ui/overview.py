@@ -21,17 +21,17 @@ from comity.node.core.service import CoalitionService
 from comity.node.store.rows import DAY_S
 from comity.node.views.health import list_health_problems
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
-from comity.node.views.outflow import Egress, EgressTracker, LatestEgress
+from comity.node.views.outflow import Egress, EgressHistory, EgressTracker
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.stored_data import StoredDataScan
 from comity.node.web_ui.overview_assets import build_export_rows, describe_stored_data, read_latest_versions
-from comity.node.web_ui.overview_egress import build_egress_rows, group_by_recipient, list_audit_mode_patterns
+from comity.node.web_ui.overview_egress import build_egress_tables, list_audit_mode_patterns
 from comity.node.web_ui.overview_stops import summarize_refusals, summarize_stopped_steps
 
 PERIODS: Final = (30, 92, 365)
 """The numbers of days that the overview can cover: a month, a quarter, or a year. Audit reports go further back."""
 EXPORT_ROWS_MAX: Final = 2_000
-"""Number of rows in the table of exports, and in the table of exported data."""
+"""Number of rows in the table of exports, and of disclosures' details."""
 ASSETS_PER_SECOND: Final = 100
 """The overview is cached for one second per this many assets or checked partitions, so that open tabs take little of a
 large node's time.
@@ -118,14 +118,12 @@ class OverviewBuilder:
         The result doesn't include the `coalitions` field.
         """
         now, period = first.clock.now(), self._periods[days]
-        since, egress = now - days * DAY_S, dict[Egress, LatestEgress]()
+        since, egress = now - days * DAY_S, dict[Egress, EgressHistory]()
         scans = [StoredDataScan(core) for core in first.coalitions]
         for scan in scans:
             yield from scan.scan_all_assets(checks_policy=True)
-            found = yield from period.trackers[scan.core.coalition].find_egress_since(scan.core, since)
-            egress |= {key: max(latest, egress.get(key, latest)) for key, latest in found.items()}
-        left, left_count = yield from build_egress_rows(first, egress, EXPORT_ROWS_MAX)
-        disclosures = group_by_recipient(left)
+            yield from period.trackers[scan.core.coalition].add_egress_since(scan.core, since, egress)
+        egress_tables = yield from build_egress_tables(first, egress, EXPORT_ROWS_MAX)
         versions = yield from read_latest_versions(first)
         exports = yield from build_export_rows(scans, versions)
         summaries = (version.summary for version in versions.values())
@@ -146,10 +144,7 @@ class OverviewBuilder:
             "exports": exports[:EXPORT_ROWS_MAX],
             "exports_count": len(exports),
             "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
-            "disclosures": disclosures,
-            "disclosures_count": len(disclosures),
-            "left": left,
-            "left_count": left_count,
+            **egress_tables,
             "unenforced": list_audit_mode_patterns(first, since),
             **refusals,
             **stops,

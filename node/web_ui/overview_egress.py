@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Hashable, Mapping
+from dataclasses import asdict
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import list_epoch_signers
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
@@ -14,13 +15,24 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.node.derived_state.disclosure_rules import BASES, get_basis
 from comity.node.derived_state.listing_quotas import select_round_robin
-from comity.node.views.outflow import Egress, EgressPath, LatestEgress
+from comity.node.derived_state.share_grants import list_recipient_changes
+from comity.node.views.outflow import Egress, EgressHistory, EgressPath
 from comity.node.views.version_disclosures import Authorization, Contents, classify_columns, group_by_column
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 AUTHORIZATIONS_MAX: Final = 20
 """The number of different combinations of policy versions and approvers in one row. Audit reports list all of them."""
 ROWS_PER_BATCH: Final = 20
+
+_GroupKey: TypeAlias = tuple[EgressPath, Contents, bool]
+"""A route, what was sent by it, and whether that is confirmed."""
+
+
+class _Detail(NamedTuple):
+    """A row of the JSON, with the keys of the events that it counts."""
+
+    row: dict[str, Any]
+    events: set[Hashable]
 
 
 def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dict[str, Any]:
@@ -40,64 +52,116 @@ def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dic
     }
 
 
-def build_egress_rows(
-    core: CoalitionCore, found: Mapping[Egress, LatestEgress], limit: int
-) -> Generator[None, None, tuple[list[dict[str, Any]], int]]:
-    """Return up to `limit` rows, newest first, and the number of all rows.
+def build_egress_tables(
+    core: CoalitionCore, found: Mapping[Egress, EgressHistory], limit: int
+) -> Generator[None, None, dict[str, Any]]:
+    """Return the overview's fields for data that left. Both tables are sorted newest first.
 
-    An asset gets another row whenever its columns or its recipient changed, so that a stricter policy doesn't hide what
-    was exported earlier.
+    `left` has up to `limit` rows. An asset gets another row whenever its columns or its recipient changed, so that a
+    stricter policy doesn't hide what was exported earlier. `disclosures` has a row for every recipient and asset,
+    which summarizes all of those rows, including the ones beyond the limit.
     """
-    groups = defaultdict[tuple[EgressPath, Contents], list[Egress]](list)
+    groups = defaultdict[_GroupKey, list[Egress]](list)
     for egress in sorted(found, key=lambda egress: (-found[egress].at, egress.path)):
-        groups[egress.path, egress.disclosure.contents].append(egress)
-    copied = {(path.asset, contents) for path, contents in groups if path.how == "copy"}
-    for path, contents in [key for key in groups if key[0].how == "copy"]:
+        groups[egress.path, egress.disclosure.contents, egress.is_confirmed].append(egress)
+    copied = {(path, contents) for path, contents, _ in groups if path.how == "copy"}
+    copied_assets = {(path.asset, contents) for path, contents in copied}
+    describe_authorization, details = cache(_describe_authorization), list[_Detail]()
+    for (path, contents, _), group in groups.items():
         # A partner's use adds nothing to the fact that it has a copy.
-        groups.pop((path._replace(how="use"), contents), None)
-    listed = set(select_round_robin(list(groups), lambda key: key[0].to, limit))
-    describe_authorization, rows = cache(_describe_authorization), list[dict[str, Any]]()
-    for path, contents in filter(listed.__contains__, groups):
-        group = groups[path, contents]
-        allowed = [
+        if path.how == "use" and (path._replace(how="copy"), contents) in copied:
+            continue
+        events = set[Hashable]().union(*(found[egress].events for egress in group))
+        row = _describe_group(core, group, found, describe_authorization)
+        row |= {"times": len(events), "is_copied": (path.asset, contents) in copied_assets}
+        details.append(_Detail(row, events))
+        if len(details) % ROWS_PER_BATCH == 0:
+            yield
+    listed = select_round_robin(range(len(details)), lambda index: details[index].row["to"], limit)
+    disclosures = _group_by_recipient(details, set(listed))
+    return {
+        "disclosures": disclosures,
+        "disclosures_count": len(disclosures),
+        "left": [details[index].row for index in sorted(listed)],
+        "left_count": len(details),
+    }
+
+
+def _describe_group(
+    core: CoalitionCore,
+    group: list[Egress],
+    found: Mapping[Egress, EgressHistory],
+    describe_authorization: Callable[[Authorization], object],
+) -> dict[str, Any]:
+    """Describe disclosures, given newest first, that differ only in who allowed them and in their sources."""
+    latest = group[0]
+    path, contents = latest.path, latest.disclosure.contents
+    allowed = [
+        {
+            "at": found[egress].at,
+            "record": found[egress].record.hex(),
+            "policies": list(map(describe_authorization, egress.disclosure.authorizations)),
+            "copy_approved_by": egress.copy_approved_by,
+            "granted": _list_grants(egress, found[egress].at) if path.how == "copy" else [],
+        }
+        for egress in group[:AUTHORIZATIONS_MAX]
+    ]
+    recipients = sorted(contents.declared_recipients) if path.how == "export" else []
+    is_own_record = path.how not in ("use", "forward")
+    return {
+        **path._asdict(),
+        **describe_columns(core, contents.read_from or path.asset, contents),
+        "at": found[latest].at,
+        "basis": get_basis(path.how, is_own_record=is_own_record, has_declared_recipient=bool(recipients)),
+        "via": latest.via,
+        "derived_from": sorted({asset for egress in group for asset in egress.derived_from}),
+        "is_confirmed": latest.is_confirmed,
+        "declared_recipients": recipients,
+        "is_adopted": contents.is_adopted,
+        "read_from": contents.read_from,
+        "allowed": allowed,
+        "allowed_count": len(group),
+    }
+
+
+def _list_grants(copy: Egress, until: int) -> list[dict[str, Any]] | None:
+    """List the changes to the recipient's access before a copy, or return `None` if the share predates such records."""
+    grants, is_known = list[dict[str, Any]](), True
+    for authorization in copy.disclosure.authorizations:
+        changes = list_recipient_changes(authorization.core, copy.path.asset, copy.path.to, until)
+        is_known = is_known and changes is not None
+        grants += map(asdict, changes or ())
+    return sorted(grants, key=lambda grant: grant["at"]) if grants or is_known else None
+
+
+def _group_by_recipient(details: list[_Detail], listed: set[int]) -> list[dict[str, Any]]:
+    """Combine rows, given newest first, into one row for each recipient and asset.
+
+    Each result includes its newest row, and the others whose indices are in `listed`.
+    """
+    delivered = set[Hashable]().union(*(events for row, events in details if row["how"] == "delivery"))
+    groups = defaultdict[tuple[str, str, str], list[int]](list)
+    for index, (row, events) in enumerate(details):
+        # An export without a recipient adds nothing to the deliveries of the same versions.
+        if row["how"] == "export" and not row["declared_recipients"] and events <= delivered:
+            continue
+        for name in row["declared_recipients"] or [row["to"]]:
+            groups[name, _get_recipient_kind(row), row["asset"]].append(index)
+    disclosures = list[dict[str, Any]]()
+    for (recipient, kind, asset), indices in groups.items():
+        disclosures.append(
             {
-                "at": found[egress].at,
-                "record": found[egress].record.hex(),
-                "policies": list(map(describe_authorization, egress.disclosure.authorizations)),
-                "copy_approved_by": egress.copy_approved_by,
-            }
-            for egress in group[:AUTHORIZATIONS_MAX]
-        ]
-        rows.append(
-            {
-                **path._asdict(),
-                **describe_columns(core, contents.read_from or path.asset, contents),
-                "at": found[group[0]].at,
-                "basis": get_basis(path.how, has_declared_recipient=bool(contents.declared_recipients)),
-                "times": len(group),
-                "via": "",
-                "derived_from": [],
-                "is_confirmed": path.how != "use",
-                "declared_recipients": sorted(contents.declared_recipients) if path.how == "export" else [],
-                "is_adopted": contents.is_adopted,
-                "is_copied": (path.asset, contents) in copied,
-                "read_from": contents.read_from,
-                "allowed": allowed,
-                "allowed_count": len(group),
+                "recipient": recipient,
+                "recipient_kind": kind,
+                "asset": asset,
+                **_summarize([details[index] for index in indices]),
+                "details": [
+                    details[index].row for index in indices if index in listed or index == indices[0]
+                ],
+                "details_count": len(indices),
             }
         )
-        if len(rows) % ROWS_PER_BATCH == 0:
-            yield
-    return rows, len(groups)
-
-
-def group_by_recipient(details: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Combine rows, given newest first, into one row for each recipient and asset."""
-    groups = defaultdict[tuple[str, str, str], list[dict[str, Any]]](list)
-    for detail in details:
-        for name in detail["declared_recipients"] or [detail["to"]]:
-            groups[name, _get_recipient_kind(detail), detail["asset"]].append(detail)
-    return [_summarize(*key, group) for key, group in groups.items()]
+    return sorted(disclosures, key=lambda disclosure: -disclosure["at"])
 
 
 def _get_recipient_kind(detail: dict[str, Any]) -> str:
@@ -108,34 +172,28 @@ def _get_recipient_kind(detail: dict[str, Any]) -> str:
     return {"agent": "agent", "delivery": "destination"}.get(detail["how"], "partner")
 
 
-def _summarize(recipient: str, kind: str, asset: str, details: list[dict[str, Any]]) -> dict[str, Any]:
+def _summarize(details: list[_Detail]) -> dict[str, Any]:
+    rows = [detail.row for detail in details]
     personal, replaced, sources = set[str](), set[str](), set[str]()
-    for detail in details:
-        personal.update(detail["classed"].keys() - detail["replaced"].keys())
-        replaced.update(detail["replaced"])
-        sources.update(detail["derived_from"])
-    is_unknown = any(not detail["columns"] and detail["how"] != "answer" for detail in details)
+    for row in rows:
+        personal.update(row["classed"].keys() - row["replaced"].keys())
+        replaced.update(row["replaced"])
+        sources.update(row["derived_from"])
+    is_unknown = any(not row["columns"] and row["how"] != "answer" for row in rows)
+    states = {"unmasked": personal, "unknown": is_unknown, "replaced": replaced, "none": True}
+    # The count and the time of a confirmed disclosure leave out what may not have happened.
+    counted = [detail for detail in details if detail.row["is_confirmed"]] or details
     return {
-        "recipient": recipient,
-        "recipient_kind": kind,
-        "asset": asset,
-        "how": sorted({detail["how"] for detail in details}),
-        "basis": min((detail["basis"] for detail in details), key=BASES.index),
-        "is_confirmed": any(detail["is_confirmed"] for detail in details),
-        "via": next(filter(None, (detail["via"] for detail in details)), ""),
+        "how": sorted({row["how"] for row in rows}),
+        "basis": min((row["basis"] for row in rows), key=BASES.index),
+        "is_confirmed": counted[0].row["is_confirmed"],
+        "via": next((row["via"] for row in rows if row["via"]), ""),
         "derived_from": sorted(sources),
-        "personal": "unmasked"
-        if personal
-        else "unknown"
-        if is_unknown
-        else "replaced"
-        if replaced
-        else "none",
+        "personal": next(state for state, applies in states.items() if applies),
         "personal_columns": sorted(personal),
         "replaced_columns": sorted(replaced),
-        "times": sum(detail["times"] for detail in details),
-        "at": details[0]["at"],
-        "details": details,
+        "times": len(set[Hashable]().union(*(detail.events for detail in counted))),
+        "at": counted[0].row["at"],
     }
 
 

@@ -11,6 +11,7 @@ import pytest
 import comity
 import pooling_study
 from comity.node.client.governance_schemas import ReleaseRequest
+from overview_data import fetch_overview, start_web_ui
 from script_clinic import read_all_files, run_copy_step, run_source_step
 from sealed_study import MARKER, RELEASED, SEALED_POLICY, UNSEALED_POLICY, build_marked_table
 from shared_study import create_shared_study
@@ -89,6 +90,20 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monke
     (delivery,) = wait_until_truthy(lambda: study.north.comity("uses", "released")["onward"])
     assert (delivery["asset"], delivery["to"], delivery["versions"]) == (FORWARDED, SOUTH, 1)
     assert f"{INSTITUTE} forwarded derived data to {SOUTH}" in study.north.run_for_output("uses", "released")
+
+    start_web_ui(here, study.north)
+    rows = {row["recipient"]: row for row in fetch_overview(study.north)["disclosures"]}
+    (forwarded,), (copy,) = rows[SOUTH]["details"], rows[INSTITUTE]["details"]
+    assert (forwarded["how"], forwarded["via"], forwarded["derived_from"]) == (
+        "forward",
+        INSTITUTE,
+        [RELEASED],
+    )
+    assert (forwarded["basis"], forwarded["columns"]) == (delivery["basis"], copy["columns"])
+    assert forwarded["allowed"][0]["copy_approved_by"] == [NORTH]
+    assert [(grant["change"], grant["to"]) for grant in copy["allowed"][0]["granted"]] == [
+        ("added", INSTITUTE)
+    ]
 
 
 @pytest.mark.parametrize("waived", ["staging", "released"])

@@ -37,6 +37,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
+    from comity.node.client.responses import IntentSummary
     from comity.node.signing.context import SigningContext
     from comity.node.signing.step_options import StepOptions
 
@@ -247,6 +248,9 @@ def list_intents(at: ListOptions) -> None:
     A partner's intent has the status `seen` until this node receives a decision on it. In the meantime, the
     list shows how your organization voted. The MEMBER column is omitted if all the listed intents are your
     own.
+
+    A permit doesn't mean that the step ran. The status adds `not started` until your own step starts, and
+    `start unknown` if this node has no record that a partner's step started. RUN is the run that made the request.
     """
     page, asset_pattern, own_member = (
         fetch_page(at, "intents"),
@@ -260,7 +264,7 @@ def list_intents(at: ListOptions) -> None:
         ("ASSETS", "STATUS", "TIME", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
         lambda intent: (
             format_asset_partitions(intent["assets"], asset_pattern, own_member),
-            format_intent_status(intent),
+            format_intent_status(intent) + _format_missing_start(intent, own_member),
             format_time_to_minute(intent["at"]),
             *([intent["member"]] if partners else []),
             intent["step"],
@@ -269,6 +273,12 @@ def list_intents(at: ListOptions) -> None:
         ),
         "No intents.",
     )
+
+
+def _format_missing_start(intent: IntentSummary, own_member: str) -> str:
+    if intent["standing"] != "permitted" or intent.get("has_started", True):
+        return ""
+    return ", not started" if intent["member"] == own_member else ", start unknown"
 
 
 @register_command(app, "show", "comity intent show INTENT")

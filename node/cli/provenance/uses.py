@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import create_command_group, register_command
@@ -30,6 +31,7 @@ _KEY_ROLE_LABELS: Final = {
     "check": "to run a check",
     "look": "to view the data",
 }
+_BASIS_LABELS: Final = {"observed": "observed", "stated": "stated by a partner"}
 _READ_PROGRESS_LABEL: Final = "reading records"
 
 app = create_command_group()
@@ -68,11 +70,13 @@ def uses(
     """Show who has used, received, or viewed an asset, and who was given its keys.
 
     Uses are grouped by requester (a person, agent, or automated job), by the downstream asset that the step
-    writes, and by purpose. A step counts as a use once it has had access to the data. Your own steps count
-    from when they start, and partners' steps count from when they receive a permit.
+    writes, and by purpose. Your own steps count from when they start. A partner's step is listed as soon as it
+    may have been permitted, and is marked "not known to have started" until your node has a record that it did.
 
     In addition to the steps that used the asset, the output lists the copies and tables that partners
-    received, the approvers who viewed the rows, and the recipients of decryption keys.
+    received or forwarded, the deliveries of `comity export`, the approvers who viewed the rows, and the
+    recipients of decryption keys. Each use, copy, and delivery shows its basis: Comity observed it, or a
+    partner stated it.
 
     The output is based only on the local node's records, and ends with a list of the kinds of use that those
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
@@ -97,7 +101,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     rows = (_format_use_row(use, own_member) for use in uses["uses"])
     print_table(
         out,
-        ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED"),
+        ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED", "BASIS"),
         rows,
         f"This node has no recorded uses of {slot}.",
     )
@@ -105,7 +109,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
         out.print(
             f"{uses['uses_more']} more uses are not shown. Narrow the time range with --since and --before."
         )
-    if any(use["without_result"] for use in uses["uses"]):
+    if any(use["without_result"] > use.get("unconfirmed", 0) for use in uses["uses"]):
         out.print(
             '"Without a result" means that one of your steps wrote nothing, or that this node has not'
             " received a partner's result."
@@ -116,8 +120,15 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             f"{delivery['member']} forwarded derived data to {RECIPIENT_LABELS.get(delivery['to'], delivery['to'])}:"
             f" {format_count(delivery['versions'], 'version')} of"
             f" {format_asset_partition(delivery['asset'], '')}, most recently"
-            f" at {format_time(delivery['last'])}."
+            f" at {format_time(delivery['last'])}{_format_basis(delivery)}."
         )
+    for upload in uses.get("deliveries", ()):
+        out.print(
+            f"Delivered {format_count(upload['versions'], 'version')} to {upload['to'] or 'an unknown destination'},"
+            f" most recently at {format_time(upload['last'])}{_format_basis(upload)}."
+        )
+    if uses.get("deliveries_more"):
+        out.print(f"{uses['deliveries_more']} older destinations are not shown.")
     for view in uses.get("looks", ()):
         who, viewed_slot = (
             _format_subject(view["who"], own_member),
@@ -139,20 +150,31 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     _print_coverage_gaps(out, uses["unknown"])
 
 
+def _format_basis(row: Mapping[str, object]) -> str:
+    """Format a row's basis as a suffix. A node that runs an older release reports none."""
+    label = _BASIS_LABELS.get(str(row.get("basis")))
+    return f" ({label})" if label else ""
+
+
 def _format_subject(subject: str, own_member: str) -> str:
     return shorten_asset_name(subject.removeprefix("spiffe://"), own_member)
 
 
 def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
     who = _format_subject(use["who"], own_member) or f"someone at {use['member']}"
-    kind, without_result = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
-    steps = f"{use['steps']}, {without_result} without a result" if without_result else str(use["steps"])
+    kind, unconfirmed = f" ({use['kind']})" if use["kind"] else "", use.get("unconfirmed", 0)
+    counts = {
+        "without a result": use["without_result"] - unconfirmed,
+        "not known to have started": unconfirmed,
+    }
+    steps = ", ".join([str(use["steps"]), *(f"{count} {label}" for label, count in counts.items() if count)])
     return (
         who + kind,
         use["purpose"] or "-",
         shorten_asset_name(use["asset"], own_member),
         steps,
         format_time_to_minute(use["last"]),
+        use.get("basis", "-"),
     )
 
 
@@ -169,7 +191,8 @@ def _print_partner_copies(out: Console, uses: AssetUses, own_member: str) -> Non
         out.print(
             f"{RECIPIENT_LABELS.get(member, member)} {verb} of {versions},"
             f" most recently at {format_time(last['at'])}: {slot},"
-            f" generation {last['generation']}{f', approved by {approvers}' if approvers else ''}."
+            f" generation {last['generation']}{f', approved by {approvers}' if approvers else ''}"
+            f"{_format_basis(last)}."
         )
     if uses["copies_more"]:
         out.print(f"{uses['copies_more']} older copies are not shown.")

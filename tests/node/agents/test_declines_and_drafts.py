@@ -15,6 +15,7 @@ import pytest
 from agents import CredentialHolder, create_agent, create_officer, create_query_member, write_asset_version
 from comity.attestation.state_machines.voter import SendDecline, Voter
 from comity.node.store.agent_requests import AgentRequestStore
+from overview_data import fetch_overview, start_web_ui
 from study_coalitions import (
     StudyHarness,
     StudyMember,
@@ -183,6 +184,23 @@ def test_reused_extract_reports_only_the_statements_own_tables(clinic: Clinic) -
     made = agent.call_tool("make", sql=f"FROM {orders}", asset="drafts/orders")
     for response in (counted, explained, made):
         assert (response["outcome"], response["because"]) == ("execute", [])
+
+
+def test_overview_lists_the_columns_and_approvers_of_an_agents_query(clinic: Clinic) -> None:
+    columns = {"id": ["a", "b"], "email": ["a@x.example", "b@x.example"], "pay": [5, 7]}
+    clinic.change_policy({"*/hr/people": 'staff\ncolumns = { email = "personal" }'})
+    write_asset_version(clinic.member, "hr/people", columns)
+    write_asset_version(clinic.member, "keyed", columns)
+    agent = create_agent(clinic.member)
+    _, intent = open_table(agent, clinic.first, '"hr/people"')
+    assert agent.call_tool("query", sql="SELECT count(*) FROM keyed")["rows"] == [[2]]
+    start_web_ui(clinic.here, clinic.member)
+    rows = {row["asset"].partition("/")[2]: row for row in fetch_overview(clinic.member)["left"]}
+    (approval,) = clinic.member.comity("intent", "show", intent)["approvals"]
+    people, keyed = rows["hr/people"], rows["keyed"]
+    assert (people["how"], people["columns"], people["classed"]) == ("agent", 2, {})
+    assert people["allowed"][0]["policies"][0]["approved_by"] == [approval["by"]]
+    assert (keyed["columns"], list(keyed["replaced"])) == (3, ["id"])
 
 
 def test_first_of_two_approvals_counts(clinic: Clinic) -> None:

@@ -24,6 +24,7 @@ from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, LOCATION_CHARS_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
 from node_barrier import settle
+from overview_data import fetch_overview, start_web_ui
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     APPROVED,
@@ -291,3 +292,55 @@ async def test_worker_confirms_only_versions_in_its_scope(place):
                 await trio.to_thread.run_sync(NodeClient.from_worker_access(access).confirm_delivery, request)
         exporter = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
         assert (await trio.to_thread.run_sync(exporter.confirm_delivery, request)).record
+
+
+def list_disclosures(member, *fields):
+    return sorted(tuple(row[name] for name in fields) for row in fetch_overview(member)["disclosures"])
+
+
+def test_delivery_is_one_disclosure_across_coalitions(here):
+    north, _ = create_clinic_and_institute(here)
+    start_web_ui(here, north)
+    for _ in range(2):
+        north.bridge.confirm_delivery(record_export(north))
+    assert list_disclosures(north, "recipient", "recipient_kind", "how", "basis", "times") == [
+        (ROUTE.destination, "destination", ["delivery"], "observed", 2)
+    ]
+    (delivery,) = north.comity("uses", "released", "--coalition", "study")["deliveries"]
+    assert (delivery["to"], delivery["versions"], delivery["basis"]) == (ROUTE.destination, 2, "observed")
+    assert ROUTE.destination in north.run_for_output("uses", "released", "--coalition", "study")
+
+
+def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(here):
+    entries = {
+        "*/named": 'outgoing\ndeclared_recipient = "Mailer"',
+        "*/unnamed": "outgoing",
+        "*/unstarted": "outgoing",
+        "*/**": "internal",
+    }
+    north = create_north(here, policy=build_policy_toml(entries))
+    start_web_ui(here, north)
+    unstarted = request_export(north, asset="unstarted").intent
+    requests = [record_export(north, asset=asset) for asset in ("named", "unnamed")]
+    north.make("summary", "named")
+    fields = ("recipient", "asset", "basis", "is_confirmed")
+    named, unnamed = f"{NORTH}/named", f"{NORTH}/unnamed"
+    assert list_disclosures(north, *fields) == [
+        ("", unnamed, "observed", False),
+        ("Mailer", named, "declared", False),
+    ]
+    for request in requests:
+        north.bridge.confirm_delivery(request)
+    expected = [
+        ("Mailer", named, "declared", True),
+        (ROUTE.destination, named, "observed", True),
+        (ROUTE.destination, unnamed, "observed", True),
+    ]
+    assert list_disclosures(north, *fields) == expected
+    assert [row["intent"] for row in north.comity("intent", "list") if not row["has_started"]] == [unstarted]
+    assert north.run_for_output("intent", "list").count("not started") == 1
+
+    for _ in range(VALID_VERSIONS_RETAINED + 2):
+        north.make("summary", "named")
+    prune_decisions(here, north)
+    assert list_disclosures(north, *fields) == expected

@@ -75,6 +75,13 @@ async def test_uses_reflect_results_stored_on_each_node(autojump: object) -> Non
             (automation(INSTITUTE), B, 1, 0),
             (automation(INSTITUTE), g, 1, 1),
         ]
+        uses = said(collect_asset_uses(north.core, "plain/a", EVER))["uses"]
+        assert {row["asset"]: (row["basis"], row["unconfirmed"]) for row in uses} == {
+            f"{NORTH}/plain/d": ("observed", 0),
+            f"{NORTH}/plain/e": ("observed", 0),
+            B: ("stated", 0),
+            g: ("stated", 1),
+        }
         assert who(institute, A)[-1] == (automation(INSTITUTE), g, 1, 0)
         assert who(nodes[SOUTH], B) == [(automation(SOUTH), C, 1, 0)]
         (row, *_) = said(collect_asset_uses(institute.core, A, EVER))["uses"]

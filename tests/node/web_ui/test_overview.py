@@ -9,6 +9,7 @@ import pytest
 from comity.attestation.state_machines.releases import sign_copy_record
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
+from comity.node.views.uses import Period, collect_asset_uses
 from comity.node.web_ui import overview
 from comity.node.web_ui.overview import OverviewBuilder
 from comity.protocol.bodies.execution import MaterializationRecord, OutputPartition, PartitionGroup, Start
@@ -99,3 +100,59 @@ def test_overview_data_matches_records(monkeypatch: pytest.MonkeyPatch) -> None:
     said = shown(first, core, world, NORTH)
     assert [each["classed"] for each in said["assets"]] == [{"inst": ["quasi_identifier"]}]
     assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 3)
+    assert (len(said["disclosures"]), said["disclosures_count"]) == (3, 3)
+    assert all(row["details"] for row in said["disclosures"])
+
+
+def list_disclosures(data: Any, how: str, *fields: str) -> list[tuple[Any, ...]]:
+    return sorted(tuple(row[name] for name in fields) for row in data["disclosures"] if how in row["how"])
+
+
+def test_forward_is_listed_once_its_lineage_arrives_and_only_for_our_data() -> None:
+    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
+    institute, core = world[INSTITUTE], create_standalone_core(world, NORTH)
+    table = materialize_released_asset(world, NORTH)
+    copy_execution_records(world, NORTH, INSTITUTE)
+
+    def write(name: str, *inputs: bytes) -> Any:
+        intent = institute.intent(name, inputs=inputs, columns=("inst",))
+        return institute.record_materialization(obtain_permit(world, intent))
+
+    derived, unrelated = write("plain/routes", write("plain/staging", table.id).id), write("plain/own")
+    copies = [
+        sign_copy_record(institute.node, derived, SOUTH, START + 5),
+        # A restored node can record a copy twice.
+        sign_copy_record(institute.node, derived, SOUTH, START + 6),
+        sign_copy_record(institute.node, derived, NORTH, START + 5),
+        sign_copy_record(institute.node, derived, "*", START + 5, through_node=True),
+        sign_copy_record(institute.node, unrelated, SOUTH, START + 5),
+        sign_copy_record(world[SOUTH].node, derived, "*", START + 5),
+    ]
+    assert not core.admit_records(copies).rejected
+    assert shown(builder, core, world)["disclosures"] == []
+    core.admit_records([table, derived])
+    fields = ("recipient", "asset", "basis", "via", "derived_from", "times")
+    forward = (SOUTH, f"{INSTITUTE}/plain/routes", "stated", INSTITUTE)
+    assert list_disclosures(shown(builder, core, world), "forward", *fields) == [(*forward, [], 1)]
+    data = shown(builder, core, world, INSTITUTE)
+    assert list_disclosures(data, "forward", *fields) == [(*forward, [f"{NORTH}/released"], 1)]
+    (onward,) = next(filter(None, collect_asset_uses(core, "released", Period())))["onward"]
+    assert (onward["to"], onward["asset"], onward["basis"], onward["member"]) == forward
+
+
+def test_partners_use_is_confirmed_and_counted_only_by_its_start() -> None:
+    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
+    institute, core = world[INSTITUTE], create_standalone_core(world, NORTH)
+    table = materialize_released_asset(world, NORTH)
+    copy_execution_records(world, NORTH, INSTITUTE)
+    permits = [obtain_permit(world, institute.intent(f"plain/{name}", inputs=(table.id,))) for name in "abc"]
+    data = shown(builder, core, world, NORTH, INSTITUTE)
+    assert list_disclosures(data, "use", "is_confirmed", "times") == [(False, 3)]
+    for count, permit in enumerate(permits[:2], 1):
+        version = decode_body(institute.record_materialization(permit), MaterializationRecord)
+        start = institute.holdings.get(version.start, Start)
+        assert start is not None
+        core.admit_records([institute.node.create_record("start", start.body, START, subject=(permit.id,))])
+        assert list_disclosures(shown(builder, core, world), "use", "is_confirmed", "times") == [
+            (True, count)
+        ]

@@ -1,0 +1,36 @@
+"""Finds the evidence that a permitted step ran. A permit alone isn't such evidence."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from comity.node.core.core import CoalitionCore
+from comity.node.store.rows import iter_pages
+from comity.protocol.bodies.execution import Start
+
+_PAGE_SIZE: Final = 100
+
+
+def has_started(core: CoalitionCore, intent: bytes, member: str) -> bool:
+    """Check whether this node has a start or materialization record for one of `member`'s intents.
+
+    A partner doesn't send every such record, so its step may have run even if the result is false.
+    """
+    return any(
+        core.store.find_by_subject(permit.id, kind, member=member, limit=1)
+        for permit in core.store.find_by_subject(intent, "permit", member=member)
+        for kind in ("start", "actuation")
+    )
+
+
+def find_output_start(core: CoalitionCore, intent: bytes, asset: str) -> tuple[int, Start] | None:
+    """Return the time and the record of the start of work on an output of one of this organization's intents."""
+    member = core.identity.member
+    for permit in core.store.find_by_subject(intent, "permit", member=member):
+        for page in iter_pages(partial(core.store.list_rows_by_subject, permit.id), _PAGE_SIZE):
+            for row in page:
+                start = row.read_body(Start) if (row.kind, row.member) == ("start", member) else None
+                if start is not None and start.asset == asset:
+                    return row.at, start
+    return None

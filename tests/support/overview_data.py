@@ -1,0 +1,20 @@
+"""Reads the web UI's overview from a running member's node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.node.node_dir.node_directory import NodeDirectory
+from study_coalitions import StudyHarness, StudyMember
+from web_ui_actions import enable_web_ui
+from web_ui_session import WebUiSession
+
+
+def start_web_ui(here: StudyHarness, member: StudyMember) -> None:
+    enable_web_ui(NodeDirectory(member.home))
+    here.restart(member)
+
+
+def fetch_overview(member: StudyMember) -> Any:
+    with WebUiSession(member.comity("page")["link"]) as session:
+        return session.get("overview")
