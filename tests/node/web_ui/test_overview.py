@@ -156,3 +156,16 @@ def test_partners_use_is_confirmed_and_counted_only_by_its_start() -> None:
         assert list_disclosures(shown(builder, core, world), "use", "is_confirmed", "times") == [
             (True, count)
         ]
+
+
+def test_copy_under_a_share_that_predates_recorded_grants_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
+    core, table = create_standalone_core(world, NORTH), materialize_released_asset(world, NORTH)
+    core.admit_records([sign_copy_record(world[NORTH].node, table, SOUTH, START)])
+
+    def list_grants() -> Any:
+        return shown(builder, core, world, NORTH)["left"][0]["allowed"][0]["granted"]
+
+    assert list_grants() == []
+    monkeypatch.setattr(core, "stopped_shares", {f"{NORTH}/released": (SOUTH,)})
+    assert list_grants() is None

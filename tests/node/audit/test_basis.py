@@ -1,0 +1,27 @@
+"""Tests the basis of an audit report's rows against the table in section 4.5 of docs/spec/report.md."""
+
+import pytest
+
+from comity.node.audit.row_recipients import find_basis
+from comity.node.audit.rows import DELIVERY_OUTCOME, ReportRow
+from memory_coalition import NORTH, SOUTH
+
+WRITTEN = {"outcome": "execute", "decision": "aa", "versions": ("bb",)}
+EXPORTED = WRITTEN | {"classes_left": ("outgoing",)}
+
+
+@pytest.mark.parametrize(
+    ("fields", "own", "partners"),
+    [
+        ({"outcome": "copied"}, "observed", "stated"),
+        ({"outcome": DELIVERY_OUTCOME}, "observed", ""),
+        (EXPORTED, "observed", "stated"),
+        (EXPORTED | {"declared_recipient": "Mailer"}, "declared", "stated"),
+        (EXPORTED | {"versions": (), "owners": (NORTH,)}, "", ""),
+        (WRITTEN | {"owners": (NORTH,)}, "", "stated"),
+        (WRITTEN, "", ""),
+    ],
+)
+def test_basis_depends_on_the_event_and_on_who_recorded_it(fields, own, partners):
+    rows = [ReportRow(at="", record="", asset="table", member=member, **fields) for member in (NORTH, SOUTH)]
+    assert [find_basis(row, NORTH) for row in rows] == [own, partners]
