@@ -4,7 +4,7 @@
 import { BASIS, HOW } from "./disclosure_rows.js";
 import { codeName, el, facts, folded, time } from "./dom.js";
 import { assetLink, assetName, labeledColumns } from "./overview_tables.js";
-import { row, subject } from "./sentence.js";
+import { counted, row, subject } from "./sentence.js";
 
 /** @import { Json } from "./overview_data.js" */
 
@@ -18,15 +18,17 @@ const GRANTS = {
   found_absent: "found missing from the share, with no record of being removed,",
 };
 
-/** @type {(data: Json, disclosure: Json, id: string) => Node[]} */
-export function renderDetails(data, { details }, id) {
-  return details.map((/** @type {Json} */ detail, /** @type {number} */ index) =>
+/** @type {(data: Json, disclosure: Json, id: string) => unknown} */
+export function renderDetails(data, { details, details_count: count }, id) {
+  const omitted = count - details.length;
+  const entries = details.map((/** @type {Json} */ detail, /** @type {number} */ index) =>
     facts(
       ["What happened", describeEvent(data, detail)],
       ["Columns", describeColumns(data, detail, `columns-${id}-${index}`)],
       detail.allowed.length > 0 && ["Allowed by", describeAllowed(detail, `allowed-${id}-${index}`)],
     ),
   );
+  return [entries, omitted > 0 && el("p", {}, `${omitted} more are in the audit report.`)];
 }
 
 /** @type {(data: Json, detail: Json) => Node[]} */
@@ -34,8 +36,15 @@ function describeEvent(data, detail) {
   const sources = detail.derived_from.map((/** @type {string} */ asset) => assetLink(data, asset));
   const isExport = detail.how === "export";
   const lines = [
-    [HOW[detail.how], ", most recently on ", time(detail.at), `. ${BASIS[detail.basis]}.`],
-    detail.via && [`Forwarded by ${detail.via}, and derived from `, row(sources), "."],
+    [
+      detail.via ? `Forwarded by ${detail.via}` : HOW[detail.how],
+      ", most recently on ",
+      time(detail.at),
+      `. ${BASIS[detail.basis]}.`,
+    ],
+    detail.via && ["Derived from ", sources.length ? row(sources) : "your data", "."],
+    !detail.is_confirmed &&
+      (isExport ? "No upload was reported." : "Your node has no record that the step started."),
     isExport && detail.is_adopted && "It was adopted as an existing export.",
     isExport && detail.read_from && "An export step that records no table, such as an upload, finished.",
     isExport && detail.is_copied && "The partners that received a copy have their own rows.",
@@ -52,6 +61,7 @@ function describeColumns(data, detail, key) {
   return [
     source && el("div", {}, "Comity didn't see what was sent. The step read ", source, ":"),
     labeledColumns(key, detail),
+    detail.columns > 0 && el("div", { class: "quiet" }, `${counted(detail.columns, "column")} in all`),
     detail.classes.length > 0 && el("div", { class: "quiet" }, "data class: ", detail.classes.join(", ")),
   ];
 }

@@ -30,8 +30,16 @@ function selectFlows(rows) {
   ranked.sort((first, second) => first.rank.localeCompare(second.rank));
   const flows = ranked.slice(0, FLOWS_MAX).map(({ row }) => row);
   const sources = flows.map(getSource);
-  return flows.sort(
-    (first, second) => sources.indexOf(getSource(first)) - sources.indexOf(getSource(second)),
+  /** @param {Json} flow */
+  const getGroup = (flow) => sources.indexOf(getSource(flow));
+  // To avoid crossings, put a flow on the side of its group that faces its recipient's other flows.
+  /** @param {Json} flow */
+  const getSide = (flow) => {
+    const related = flows.filter((other) => other.recipient === flow.recipient);
+    return related.reduce((sum, other) => sum + getGroup(other) - getGroup(flow), 0);
+  };
+  return [...flows].sort(
+    (first, second) => getGroup(first) - getGroup(second) || getSide(first) - getSide(second),
   );
 }
 

@@ -60,4 +60,8 @@ async def test_route_is_shown_from_the_request_to_the_delivery(north, screen):
         page.locator("main dd", has_text=digest).wait_for()
         assert find_accessibility_violations(page) == []
 
+        navigate_to(page, "Disclosures")
+        page.locator(".disclosure", has_text=ROUTE.destination).locator("a").click()
+        page.locator("#deliveries", has_text=ROUTE.destination).wait_for()
+
     await screen.run_in_first_tab(visit)
