@@ -330,6 +330,10 @@ class StepRequest:
     """The policies in the step's project."""
     route: ExportRoute | None = None
     """The source and destination, if the step is a run of `comity export`."""
+    unloaded: list[str] = field(default_factory=list[str])
+    """The inputs that the step depends on without receiving their data, as with Dagster's `deps`. This affects only how
+    column lineage is displayed.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,6 +371,10 @@ class PermittedOutput:
     """Additional terms for an output that is exported from the organization."""
     allowed_upstream: list[UpstreamAllowance] = field(default_factory=list[UpstreamAllowance], compare=False)
     """The columns that are withheld although an input's allowlist has them. This is used only in messages."""
+    classified_keys: str | None = field(default=None, compare=False, repr=False)
+    """If `columns` is not empty, the hex keys of the column names and patterns that have a class in the inputs or the
+    policy. Null if they are unknown.
+    """
 
     @property
     def has_allowlist(self) -> bool:

@@ -123,6 +123,11 @@ def annotate_omitted_columns(
     governance = core.record_set.get_governance()
     if governance is not None:
         _add_parent_classes(governance, classified_by_asset, partition_groups, claims)
+    keys_by_asset = {
+        name: b"".join(sorted(set(keys).union(*get_pattern_column_classes(governance, name).values()))).hex()
+        for name, keys in classified_by_asset.items()
+        if governance and governance.edition >= Edition.THIRD
+    }
     groups = {group.asset: group for group in partition_groups if group.columns}
     renamable = {
         name: _find_classes_lost_by_rename(governance, group, classified_by_asset[name])
@@ -133,6 +138,7 @@ def annotate_omitted_columns(
         replace(
             output,
             ended=omitted_by_list[id(output.columns)],
+            classified_keys=keys_by_asset.get(output.asset),
             classed=renamable.get(output.asset, output.classed),
         )
         for output in outputs

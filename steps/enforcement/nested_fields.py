@@ -3,7 +3,7 @@
 A permit lists only whole columns, so it can't withhold a single nested field. Every store therefore rejects nested
 columns if the permit withholds any column, or replaces the values of columns that have a certain class. The loading
 tools dlt and Sling flatten nested fields into columns and add columns of their own, so this module also matches those
-columns to the permit.
+columns to the permit. `json_columns.py` makes an exception for JSON whose rows Comity reads.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ def require_no_unrestrictable_columns(nested_columns: Iterable[str], permitted: 
             " individually."
         )
         raise build_unwritable_error(
-            "column_not_restrictable", f"{problem} Flatten each field into its own column.", column=name
+            "column_not_restrictable",
+            f"{problem} Flatten the fields that you need into their own columns, and drop this one.",
+            column=name,
         )
 
 

@@ -35,6 +35,7 @@ from comity.steps.tables.data_frames import POLARS, RELATION, convert_to_kind, g
 from comity.steps.tables.duckdb_types import is_duckdb_relation, quote_identifier
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, restore_frame
+from comity.steps.tables.leaves import list_leaf_types
 from comity.steps.tables.pandas_types import convert_to_pandas, list_free_form_metadata
 from comity.steps.tables.table_inspection import is_columnar_dict
 
@@ -167,9 +168,15 @@ def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted
     # An Enum's type lists its values, including those of rows that were removed.
     kinds = {name: loaded_value.schema[name] for name in unchanged}
     if _may_withhold_rows(permitted):
-        kinds = {name: kind for name, kind in kinds.items() if kind != polars.Enum}
+        kinds = {name: kind for name, kind in kinds.items() if not _contains_enum(polars, kind)}
     restricted = restricted.cast(kinds)
     return _convert_to_same_class(restricted.lazy() if is_lazy_frame(value) else restricted, value)
+
+
+def _contains_enum(polars: Any, kind: Any) -> bool:
+    if kind == polars.Struct:
+        return any(_contains_enum(polars, field.dtype) for field in kind.fields)
+    return _contains_enum(polars, kind.inner) if kind in (polars.List, polars.Array) else kind == polars.Enum
 
 
 def _may_withhold_rows(permitted: PermittedOutput) -> bool:
@@ -194,7 +201,9 @@ def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput)
             shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden_dtypes)
             if _may_withhold_rows(permitted) or any(shares_type):
                 restricted[name] = restricted[name].cat.remove_unused_categories()
-        elif isinstance(kind, pd.ArrowDtype) and pa.types.is_dictionary(kind.pyarrow_dtype):
+        elif isinstance(kind, pd.ArrowDtype) and any(
+            map(pa.types.is_dictionary, list_leaf_types(kind.pyarrow_dtype))
+        ):
             restricted[name] = pd.arrays.ArrowExtensionArray(table.column(name))
     restricted.attrs = {}
     return restricted

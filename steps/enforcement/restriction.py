@@ -29,6 +29,7 @@ from comity.steps.enforcement.column_names import (
 from comity.steps.enforcement.empty_exports import restrict_empty_export
 from comity.steps.enforcement.export_checks import ExportPiiScanner, validate_export_columns
 from comity.steps.enforcement.frame_labels import require_permitted_labels
+from comity.steps.enforcement.json_columns import is_json_type, is_permitted_json
 from comity.steps.enforcement.masking import BatchMasker
 from comity.steps.enforcement.nested_fields import InspectedOutput, require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
@@ -299,8 +300,8 @@ def _select_permitted_columns(
 
     A column is rejected if it could hide withheld data in any of the following:
 
-    - Nested fields, an extension type, or a nested dictionary.
-    - JSON text in which a key is the name of a withheld or replaced column.
+    - Nested fields, an extension type, or a dictionary whose unused values can't be removed.
+    - JSON in which a key is the name of a withheld or replaced column.
 
     Raises:
         `UnwritableError`: if a column is rejected, or if no column is permitted.
@@ -316,10 +317,10 @@ def _select_permitted_columns(
         table = table.select(names)
         if isinstance(permitted, InspectedOutput):
             return strip_sensitive_metadata(table), removed
-        require_no_unrestrictable_columns(_iter_columns_with_fields(table, [*dropped, *removed]), permitted)
+        _require_no_hidden_fields(table, permitted, [*dropped, *removed])
     if has_class_replacement(permitted):
         replaced = find_replaced_columns(table.column_names, permitted)
-        require_no_unrestrictable_columns(_iter_columns_with_fields(table, sorted(replaced)), permitted)
+        _require_no_hidden_fields(table, permitted, sorted({*replaced, *dropped, *removed}))
     if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
         table = strip_sensitive_metadata(_drop_unused_dictionary_values(table))
     elif needs_pii_scan(permitted):
@@ -626,13 +627,10 @@ def _drop_unused_dictionary_values(table: Table) -> Table:
     """Remove unused values from a table's dictionary columns, because those values may be withheld data.
 
     Raises:
-        `UnwritableError`: if a column has an unknown extension type or a nested dictionary.
+        `UnwritableError`: if a column has an unknown extension type, or a dictionary inside a dictionary or a union.
     """
     for position, field in enumerate(table.schema):
-        if _contains_type(
-            field.type,
-            lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension_type(kind),
-        ):
+        if _contains_type(field.type, _is_opaque_extension_type):
             # An extension type can store data outside its values, and its parameters and storage can't be stripped.
             raise build_unwritable_error(
                 "column_not_restrictable",
@@ -640,19 +638,30 @@ def _drop_unused_dictionary_values(table: Table) -> Table:
                 " a primitive type.",
                 column=field.name,
             )
-        if pa.types.is_dictionary(field.type) and not _contains_type(
-            field.type.value_type, pa.types.is_dictionary
-        ):
+        if not _contains_type(field.type, pa.types.is_dictionary):
+            continue
+        for leaf in list_leaf_types(field.type):
+            if _contains_type(
+                leaf.value_type if pa.types.is_dictionary(leaf) else leaf, pa.types.is_dictionary
+            ):
+                raise build_unwritable_error(
+                    "column_not_restrictable",
+                    f"Column {field.name!r} contains a nested dictionary-encoded type, which may contain"
+                    " withheld values. Cast its categories to strings.",
+                    column=field.name,
+                )
+        if pa.types.is_dictionary(field.type):
             column = _compact_dictionary(table.column(position))
-            table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
-        elif _contains_type(field.type, pa.types.is_dictionary):
-            raise build_unwritable_error(
-                "column_not_restrictable",
-                f"Column {field.name!r} contains a nested dictionary-encoded type, which may contain"
-                " withheld values.",
-                column=field.name,
-            )
+        else:
+            column = map_leaves(table.column(position), _compact_leaf)
+        table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
     return table
+
+
+def _is_opaque_extension_type(kind: Any) -> bool:
+    return isinstance(kind, pa.BaseExtensionType) and not (
+        is_plain_extension_type(kind) or is_json_type(kind)
+    )
 
 
 def _compact_dictionary(column: Any) -> Any:
@@ -681,8 +690,13 @@ def iter_nested_columns(schema: Any) -> Iterator[str]:
     return (field.name for field in schema if field.name in marked or _contains_type(field.type, _has_fields))
 
 
-def _iter_columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator[str]:
-    return chain(iter_nested_columns(table.schema), _iter_columns_with_json_keys(table, withheld))
+def _require_no_hidden_fields(table: Table, permitted: PermittedOutput, withheld: Sequence[str]) -> None:
+    nested = (
+        name
+        for name in iter_nested_columns(table.schema)
+        if not is_permitted_json(table.schema, name, [table], permitted, withheld)
+    )
+    require_no_unrestrictable_columns(chain(nested, _iter_columns_with_json_keys(table, withheld)), permitted)
 
 
 def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
@@ -706,9 +720,8 @@ def _has_fields(kind: Any) -> bool:
     A map's keys can also act as field names. Arrow stores a map's entries as structs, so a caller detects maps by also
     checking a type's child types.
     """
-    is_json = getattr(kind, "extension_name", "") == "arrow.json"
     if isinstance(kind, pa.BaseExtensionType) and not is_plain_extension_type(kind):
-        return is_json or _has_fields(kind.storage_type)
+        return is_json_type(kind) or _has_fields(kind.storage_type)
     return isinstance(kind, (pa.StructType, pa.UnionType))
 
 

@@ -19,6 +19,7 @@ from comity.protocol.decision_inputs.value_obligations import (
 from comity.steps.enforcement.checking import RowOrigin, TableToCheck, require_within_permit, wrap_arrow_table
 from comity.steps.enforcement.column_names import fold_case
 from comity.steps.enforcement.export_checks import ContactFindings, validate_export_columns
+from comity.steps.enforcement.json_columns import is_permitted_json
 from comity.steps.enforcement.masking import satisfies_obligation
 from comity.steps.enforcement.obligations import CountObligation, is_withholding_data
 from comity.steps.enforcement.restriction import iter_nested_columns
@@ -35,10 +36,15 @@ from comity.steps.tables.frame_layout import build_index_error, list_index_candi
 @dataclass(kw_only=True)
 class _UploadedRows(TableToCheck):
     schema: Any
+    permitted: PermittedOutput
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterable[str]:
         del names
-        return iter_nested_columns(self.schema)
+        return (
+            name
+            for name in iter_nested_columns(self.schema)
+            if not is_permitted_json(self.schema, name, self.iter_batches([name]), self.permitted)
+        )
 
     def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
         """Also accept the text that a CSV file has for the numeric flags NaN and decimal zero, which aren't set."""
@@ -90,6 +96,9 @@ def run_check_job(job: FileCheckJob) -> JobResult:
 
 def _check_file(job: FileCheckJob) -> CheckedFile:
     table, permitted = open_uploaded_table(open_plaintext(job)), job.permitted
+    if job.is_received:
+        # A bundle doesn't list the classified columns that its writer searched for in JSON.
+        permitted = replace(permitted, classified_keys="")
     names: list[str] = table.schema.names
     validate_column_names(names, for_record=False)
     if table.file_format == "csv":
@@ -98,7 +107,15 @@ def _check_file(job: FileCheckJob) -> CheckedFile:
     obligations = [each for each in permitted.obligations if names and each.code not in LIST_FILTERS]
     origin: RowOrigin = "added_to" if job.is_full or job.is_received else "restricted"
     rows_type = _ReceivedRows if job.is_received else _UploadedRows
-    rows = rows_type(names, table.iter_batches, origin, fold_case, what="The file", schema=table.schema)
+    rows = rows_type(
+        names,
+        table.iter_batches,
+        origin,
+        fold_case,
+        what="The file",
+        schema=table.schema,
+        permitted=permitted,
+    )
     require_within_permit(rows, replace(permitted, obligations=obligations))
     if is_withholding_data(permitted):
         _require_permitted_index(table.schema, permitted)

@@ -141,7 +141,8 @@ def _is_field_entry_plain(key: bytes, text: bytes, names: set[str]) -> bool:
         case b"_PL_CATEGORICAL" | b"_PL_CATEGORICAL2":
             # The name and namespace of the categories, followed by the type of their codes.
             labels = re.sub(rb"u\d+;$|^lexical$|^physical$", b"", text)
-            return set(_split_polars_strings(labels)) <= {"", *names}
+            # Since Polars 1.32, `pl.Categorical("lexical")` may store the former sort order as a name.
+            return set(_split_polars_strings(labels)) <= {"", "lexical", "physical", *names}
         case _:
             return key in _POLARS_ENUM_KEYS
 

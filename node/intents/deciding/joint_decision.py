@@ -307,6 +307,7 @@ def intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedO
         withheld_keys="" if columns else "".join(sorted(keys)),
         exempt=[name for name in exempt if all(part.filter_allowed_columns([name]) for part in parts)],
         classed=deduplicate_by_json(keys for part in parts for keys in part.classed),
+        classified_keys=_merge_classified_keys(parts),
         ended={name: classes for part in parts for name, classes in part.ended.items()},
         copied=[name for output in parts for name in output.copied],
         export=export,
@@ -384,3 +385,9 @@ def _narrow_claim(
     return msgspec.structs.replace(
         claim, mode=intersection.mode, extent=intersection.extent, obligations=intersection.obligations
     )
+
+
+def _merge_classified_keys(parts: Sequence[PermittedOutput]) -> str | None:
+    if any(part.columns and part.classified_keys is None for part in parts):
+        return None
+    return "".join(part.classified_keys or part.withheld_keys for part in parts)

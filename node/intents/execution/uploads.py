@@ -17,9 +17,11 @@ from comity.node.client.share_schemas import CheckedFile, CheckLevel
 from comity.node.client.shared_file_names import format_rejection_name, parse_generation
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import get_crossing_slots
 from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.file_checks import is_closed_export
 from comity.node.derived_state.step_responses import build_partition_output
+from comity.node.derived_state.undeclared_columns import annotate_omitted_columns
 from comity.node.intents.deciding.joint_decision import intersect_output_permissions
 from comity.node.intents.execution.materializations import list_starts_across_coalitions
 from comity.node.intents.execution.shares import authorize_upload, require_own_start_record
@@ -46,12 +48,14 @@ def build_upload_permit(core: CoalitionCore, upload: Upload, harmless: Iterable[
 
 def _build_permitted_output(core: CoalitionCore, start: Start, partition: str) -> PermittedOutput:
     intent, permit = core.record_set.get(start.intent, Intent), core.record_set.get(start.permit, Permit)
-    for permitted in (
-        iter_permitted_partitions(intent.body, permit.body, start.asset, partition)
-        if intent and permit
-        else ()
-    ):
-        return build_partition_output(permitted, require_governance(core))
+    if intent and permit:
+        for permitted in iter_permitted_partitions(intent.body, permit.body, start.asset, partition):
+            output = build_partition_output(permitted, require_governance(core))
+            # Skip the inputs of the output's other partitions, of which a backfill has thousands.
+            groups = list(intent.body.classes)
+            groups[permitted.claim.index] = msgspec.structs.replace(permitted.group, items=(permitted.item,))
+            crossed = get_crossing_slots(core, intent.id)
+            return annotate_omitted_columns(core, [output], groups, permit.body.claims, crossed)[0]
     raise RequestRefusedError("not_permitted", f"The permit does not cover {start.asset}.")
 
 

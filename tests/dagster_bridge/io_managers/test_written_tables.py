@@ -93,7 +93,6 @@ def test_pandas_row_index_in_parquet_does_not_violate_permit(node: FakeNode, tmp
     [
         (pa.array([{"t": 1, "name": "anna"}]), "column_not_restrictable"),
         (pa.array([[{"name": "anna"}]]), "column_not_restrictable"),
-        (pa.array([["a"]], pa.list_(pa.dictionary(pa.int8(), pa.string()))), "column_not_restrictable"),
     ],
 )
 def test_column_that_can_hide_data_is_refused_whether_returned_or_written(

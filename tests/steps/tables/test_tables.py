@@ -172,8 +172,9 @@ def test_ordered_categorical_survives_restriction() -> None:
     assert back.tolist()[:3] == ["low", "high", "low"]
 
 
-def test_nested_dictionary_cannot_be_restricted() -> None:
-    nested = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
+def test_dictionary_inside_a_dictionary_cannot_be_restricted() -> None:
+    lists = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
+    nested = pa.DictionaryArray.from_arrays([0], lists)
     with pytest.raises(UnwritableError, match="nested dictionary-encoded type"):
         restrict_table(pa.table({"n": nested}), permitted(["n"]))
 
