@@ -97,6 +97,7 @@ def collect_step_facts(
     ]
     inputs = build_input_specs(where, graph, context.instance, keys, input_keys, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
+    is_dbt = any(DBT_ID in graph.get(key).metadata for key in keys)
     request = StepRequest(
         orchestrator="dagster",
         run=context.run_id,
@@ -114,13 +115,22 @@ def collect_step_facts(
         configuration=hash_run_config(context.dagster_run),
         goes_on=list(_find_runs_that_started_graph(context, resumes)),
         # dbt can skip individual models.
-        together=not any(DBT_ID in graph.get(key).metadata for key in keys),
+        together=not is_dbt,
+        unloaded=[] if is_dbt else _list_unloaded_inputs(context),
     )
     return StepFacts(
         request,
         ancestors=collect_output_and_upstream_ids(graph, keys, input_keys)[1],
         run_assets=tuple(sorted(get_step_asset_id(context, key) for key in selected)),
     )
+
+
+def _list_unloaded_inputs(context: StepExecutionContext) -> list[str]:
+    """Return the assets in a step's `deps`. The list is empty inside a graph, where another op may load them."""
+    if context.node_handle.parent is not None:
+        return []
+    keys = set(iter_op_input_keys(context)).difference(iter_op_input_keys(context, loaded=True))
+    return sorted(get_step_asset_id(context, key) for key in keys)
 
 
 def check_step_mappings(context: StepExecutionContext) -> None:

@@ -44,6 +44,7 @@ class IntentState:
         later_copies: the copied columns that the step reported afterward, in its next intent.
         route: the source and destination, if the intent is from `comity export`.
         filter_lists: the IDs of an export's filter lists, which are inputs but not its source.
+        list_reads: by output and filter list, whether the step's own code reads the list, if that is known.
     """
 
     ticket: bytes = b""
@@ -56,6 +57,7 @@ class IntentState:
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     route: ExportRoute | None = None
     filter_lists: list[str] = field(default_factory=list[str])
+    list_reads: dict[str, dict[str, bool]] = field(default_factory=dict[str, dict[str, bool]])
 
     def encode(self) -> bytes:
         """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""

@@ -17,7 +17,7 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes
 from comity.node.client.stored_data_responses import GapEntry, StoredDataWarning
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import iter_cross_coalition_inputs
+from comity.node.core.crossings import iter_cross_coalition_inputs, load_intent_state
 from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.versions import Version, list_latest_versions
 from comity.node.views.column_facts import (
@@ -35,7 +35,8 @@ from comity.protocol.bodies.contradictions import VersionSlot, get_version_slot
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import fold_case
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
-from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 PATH_COLUMNS_MAX: Final = 100
 """The number of distinct columns in one path. Each version of a column takes about two milliseconds."""
@@ -190,12 +191,23 @@ class ColumnTracer:
             entry.add_stop("no_columns")
             return
         inputs, is_complete = yield from self._load_inputs(entry, decided)
+        unread, doubtful = _find_unread_filter_lists(decided, {version.body.asset for _, version in inputs})
+        # Filter lists come last. One that the step may have read is matched by name only if no other input matches.
+        inputs.sort(key=lambda pair: pair[1].body.asset in unread or pair[1].body.asset in doubtful)
         matched = set[str]()
         for count, (core, version) in enumerate(inputs, 1):
             if count % INPUTS_PER_BATCH == 0:
                 yield
-            sources = list(iter_source_columns(column, stated, _list_known_columns(core, version)))
-            if not sources and not version.body.content.columns:
+            known = _list_known_columns(core, version)
+            sources: list[tuple[str, EdgeKind]] = list(iter_source_columns(column, stated, known))
+            if version.body.asset in unread or (version.body.asset in doubtful and matched):
+                # A stated source has no asset, so it refers to a list only if no other input has that column.
+                sources = [
+                    (name, kind)
+                    for name, kind in sources
+                    if kind != "name" and fold_case(name) not in matched
+                ]
+            elif not sources and not version.body.content.columns:
                 entry.add_stop("input_without_columns", [version.body.asset])
                 is_complete = False
             for name, kind in sources:
@@ -207,9 +219,8 @@ class ColumnTracer:
         if unmatched := [unescape_column_name(name) for name in stated if fold_case(name) not in matched]:
             entry.add_stop("source_not_found", unmatched)
         elif is_complete and not matched and not first.permitted.intent.run.is_adoption:
-            entry.add_stop(
-                "no_source" if inputs else "no_inputs", (version.body.asset for _, version in inputs)
-            )
+            searched = {version.body.asset for _, version in inputs} - unread
+            entry.add_stop("no_source" if searched else "no_inputs", searched)
 
     def _load_inputs(
         self, entry: PathColumn, decided: Sequence[DecidedVersion]
@@ -246,6 +257,26 @@ class ColumnTracer:
             is_complete = False
         inputs.sort(key=lambda pair: (-pair[1].header.at, pair[1].body.asset, pair[1].body.partition))
         return inputs, is_complete
+
+
+def _find_unread_filter_lists(
+    decided: Sequence[DecidedVersion], inputs: set[str]
+) -> tuple[set[str], set[str]]:
+    """Return the inputs that only filtered a version's rows, and the filter lists for which that is unknown.
+
+    Signed records list a filter list like any other input, so only the writer's node knows whether the step read it.
+    """
+    reads: dict[str, bool] = {}
+    names = set[str]()
+    for record in decided:
+        body = record.version.body
+        reads |= load_intent_state(record.core, body.intent).list_reads.get(body.asset, {})
+        filters = (term for term in record.permitted.claim.obligations if term.code in LIST_FILTERS)
+        names.update(str(term.parameters.get("list")) for term in filters)
+    lists = {asset for asset in inputs if names & {asset, AssetName.from_id(asset).path}}
+    if decided[0].permitted.intent.run.is_adoption:
+        return lists, set()
+    return {asset for asset, is_read in reads.items() if not is_read}, lists - reads.keys()
 
 
 def _list_known_columns(core: CoalitionCore, version: Version) -> Sequence[str]:

@@ -80,6 +80,7 @@ from comity.node.intents.drafting.drafts import (
 )
 from comity.node.intents.drafting.filter_lists import (
     add_filter_list_inputs,
+    find_filter_list_reads,
     require_step_filter_lists_current,
 )
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
@@ -100,6 +101,7 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
         `RequestRefusedError`: any error from `draft_step_intents`, or `member_left`, `restore_unconfirmed`, or
             `store_set_back`.
     """
+    list_reads = find_filter_list_reads(core, request)
     request = add_filter_list_inputs(core, request)
     if not is_step_in_audit_mode(core, request):
         require_step_filter_lists_current(core, request, _predict_obligations(core, request, defaults))
@@ -112,7 +114,9 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
     drafts = draft_coalition_intents(requests, defaults)
     if request.follows:
         register_second_intent(core, request, drafts)
-    submitted = _submit_linked_intents(resume_second_intent_drafts(core, request, defaults, drafts))
+    submitted = _submit_linked_intents(
+        resume_second_intent_drafts(core, request, defaults, drafts), list_reads
+    )
     # The number of vote requests is limited, so don't renew a lapsed permit while another coalition is still deferring.
     if not any(step_responses.get_tracked_intent(*linked).is_waiting() for linked in submitted):
         for coalition, intent in submitted:
@@ -163,7 +167,9 @@ def _predict_obligations(
                 yield from group_evaluation.outcome.obligations
 
 
-def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
+def _submit_linked_intents(
+    drafts: Sequence[CoalitionDraft], list_reads: dict[str, dict[str, bool]]
+) -> LinkedIntents:
     """Submit a step's intents, one per coalition, and link them to each other.
 
     Each intent is stored with the IDs of all of the step's intents. Without these links, one coalition's decision would
@@ -177,7 +183,7 @@ def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
     # Store new intents first, so that a crash cannot leave a resumed intent linked to a missing one.
     for part, resumed in sorted(resumptions, key=lambda pair: pair[1] is not None):
         intent_submission.submit_or_resume_intent(
-            part.core, part.request, part.chosen, resumed, ids if len(ids) > 1 else ()
+            part.core, part.request, part.chosen, resumed, ids if len(ids) > 1 else (), list_reads
         )
     return [(part.core, intent) for part, intent in zip(drafts, ids, strict=True)]
 

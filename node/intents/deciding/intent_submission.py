@@ -90,12 +90,14 @@ def submit_or_resume_intent(
     chosen: ChosenDraft,
     resumed_intent: bytes | None,
     together_with: Sequence[bytes],
+    list_reads: dict[str, dict[str, bool]],
 ) -> bytes:
     """Submit a step's drafted intent or resume an existing intent, and return the intent's ID.
 
     Args:
         resumed_intent: The intent to resume, as returned by `find_resumable_intent`, or `None` to submit the draft.
         together_with: If several coalitions decide on the step, the ID of the step's intent in each of them.
+        list_reads: The result of `find_filter_list_reads`.
     """
     intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
     if resumed_intent is not None:
@@ -126,6 +128,7 @@ def submit_or_resume_intent(
             request.column_copies,
             route=request.route,
             filter_lists=list_step_filter_lists(core, request) if request.route is not None else [],
+            list_reads=list_reads,
         ).encode(),
         updated=core.clock.now(),
     )

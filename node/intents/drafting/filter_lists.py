@@ -81,6 +81,30 @@ def list_step_filter_lists(core: CoalitionCore, request: StepRequest) -> list[st
     return sorted(resolve_asset_id(core, name) for name in names)
 
 
+def find_filter_list_reads(core: CoalitionCore, request: StepRequest) -> dict[str, dict[str, bool]]:
+    """Return, for each output and each of a step's filter lists, whether the step's own code reads the list.
+
+    Pass the request from before `add_filter_list_inputs`. A list that a dbt model depends on is omitted, because the
+    dependency doesn't show whether the model's SQL reads it.
+    """
+    lists = list_step_filter_lists(core, request)
+    if not lists:
+        return {}
+    inputs = {entry.asset for entry in request.inputs}
+    unloaded = {resolve_asset_id(core, name) for name in request.unloaded}
+    reads: dict[str, dict[str, bool]] = {}
+    for output in {output.asset: output for output in request.outputs}.values():
+        declared = {
+            resolve_asset_id(core, name) for name in (inputs if output.reads is None else output.reads)
+        }
+        reads[resolve_asset_id(core, output.asset)] = {
+            name: name in declared - unloaded
+            for name in lists
+            if not (output.model_code and name in declared)
+        }
+    return reads
+
+
 def _find_filter_lists_by_output(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
     """Map each output of a step to the filter lists that rules can apply to it.
 

@@ -6,19 +6,23 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+import dagster as dg
 import httpx
+import pandas as pd
 import pytest
 from playwright.sync_api import Page, expect
 
 from accessibility import find_accessibility_violations
 from comity.node.client import ColumnAnnotationSpec, MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.column_schemas import ColumnCopy
+from comity.node.core.intent_state import IntentState
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.record_removal import StorePruner
 from comity.node.views import column_paths
 from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from in_process_nodes import DEADLINE_S
 from organizations import DIGEST
+from stored_projects import open_project
 from study_coalitions import (
     INSTITUTE,
     NORTH,
@@ -253,3 +257,33 @@ async def test_why_tab_draws_and_lists_the_path(north, screen):
 
     await screen.run_in_first_tab(browse)
     assert screen.errors == []
+
+
+def test_filter_list_is_a_source_only_if_the_step_loads_it(tmp_path, monkeypatch):
+    def define_readers():
+        @dg.asset
+        def added(customers: pd.DataFrame) -> pd.DataFrame:
+            return customers
+
+        @dg.asset
+        def loaded(customers: pd.DataFrame, optouts: pd.DataFrame) -> pd.DataFrame:
+            return pd.concat([customers, optouts])
+
+        return added, loaded
+
+    with open_project(tmp_path) as project:
+        enable_web_ui(NodeDirectory(project.node.home))
+        project.add("optouts", pd.DataFrame({"id": [1]}), metadata={"comity/subject": "id"})
+        project.add("customers", pd.DataFrame({"id": [1, 2, 3]}))
+        project.add("ordered", pd.DataFrame({"id": [1, 2, 3]}), deps=["optouts"])
+        project.extra += [lambda asset=asset: asset for asset in define_readers()]
+        entry = 'outgoing\nwithout_listed = { id = "optouts" }'
+        project.set_policy(dict.fromkeys(("added", "loaded", "ordered"), entry))
+        assert project.run("optouts", "customers").success
+        assert project.run("added", "loaded", "ordered").success
+        assert trace(project.node, "added.id")["added.id"] == ["name customers.id"]
+        assert trace(project.node, "ordered.id") == {"ordered.id": ["no_inputs"]}
+        assert trace(project.node, "loaded.id")["loaded.id"] == ["name customers.id", "name optouts.id"]
+        # A partner's node has only the signed records.
+        monkeypatch.setattr(column_paths, "load_intent_state", lambda *_: IntentState())
+        assert trace(project.node, "added.id")["added.id"] == ["name customers.id"]
