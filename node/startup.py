@@ -34,6 +34,7 @@ from comity.node.core.identity import NodeIdentity
 from comity.node.core.lost_records import MARGIN_S, determine_loss_start_time
 from comity.node.core.node_state import NodeState
 from comity.node.core.own_log import NodeLog
+from comity.node.derived_state.recipient_lists import find_recipients_awaiting_consent
 from comity.node.intents.execution import sealing_keys, vouchers
 from comity.node.intents.execution.recipient_observations import apply_signed_removals
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
@@ -434,6 +435,7 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
         handle_key_request=lambda core, request: sealing_keys.handle_peer_key_request(core, home, request),
         handle_voucher_request=vouchers.handle_voucher_request,
         can_roll_back_to=can_roll_back_to,
+        find_recipients_awaiting_consent=find_recipients_awaiting_consent,
     )
 
 

@@ -154,6 +154,7 @@ class CoreCallbacks:
         handle_key_request: responds to a peer that requests the keys of sealed assets.
         handle_voucher_request: responds to a carrier that requests this member's signature on a voucher.
         can_roll_back_to: checks whether an earlier version may be restored by a rollback.
+        find_recipients_awaiting_consent: returns, by shared asset, the recipients that need a given member's consent.
     """
 
     read_audit_mode: Callable[[], AuditModePatterns]
@@ -161,6 +162,7 @@ class CoreCallbacks:
     handle_key_request: Callable[[CoalitionCore, KeysRequestFrame], KeysFrame | ProblemFrame]
     handle_voucher_request: Callable[[CoalitionCore, VoucherRequestFrame], RecordsFrame | DeclineFrame]
     can_roll_back_to: Callable[[CoalitionCore, VerifiedRecord[MaterializationRecord]], bool]
+    find_recipients_awaiting_consent: Callable[[CoalitionCore, str], Mapping[str, tuple[str, ...]]]
 
 
 class CoalitionCore(BaseCore):

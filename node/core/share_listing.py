@@ -5,8 +5,10 @@ Spec: docs/spec/sharing.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate, islice
+
+import msgspec
 
 from comity.attestation.state_machines.releases import (
     find_copy_record_id,
@@ -26,6 +28,7 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.limits import INTENT_PARTITIONS_MAX, PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
 from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
 
 
 def build_shares_page(
@@ -38,26 +41,31 @@ def build_shares_page(
             # The backup may list a recipient that has since been removed, so let partners keep the terms that they
             # already have.
             return ProblemFrame("no_answer")
-        if request.revision == core.shares_revision:
-            return SharesFrame(revision=core.shares_revision)
-        return _build_terms_page(core, member, start[0])
+        awaiting = core.callbacks.find_recipients_awaiting_consent(core, member)
+        revision = sha256(core.shares_revision + msgspec.json.encode(awaiting))
+        if request.revision == revision:
+            return SharesFrame(revision=revision)
+        return _build_terms_page(_iter_share_terms(core, member, start[0], awaiting), revision)
     return SharesFrame(tuple(islice(_iter_shared_partitions(core, member, start), SHARED_SLOTS_MAX)))
 
 
-def _build_terms_page(core: CoalitionCore, member: str, after: str) -> SharesFrame:
+def _build_terms_page(listed: Iterator[ShareTerms], revision: bytes) -> SharesFrame:
     page, size = list[ShareTerms](), 0
-    for terms in _iter_share_terms(core, member, after):
+    for terms in listed:
         if len(page) == SHARED_SLOTS_MAX or size > PARTITIONING_BYTES_MAX:
-            return SharesFrame(terms=tuple(page), revision=core.shares_revision, has_more=True)
+            return SharesFrame(terms=tuple(page), revision=revision, has_more=True)
         page.append(terms)
         size += len(encode(terms))
-    return SharesFrame(terms=tuple(page), revision=core.shares_revision)
+    return SharesFrame(terms=tuple(page), revision=revision)
 
 
-def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareTerms]:
+def _iter_share_terms(
+    core: CoalitionCore, member: str, after: str, awaiting: Mapping[str, tuple[str, ...]]
+) -> Iterator[ShareTerms]:
     """Yield the terms of each shared asset as `member` may see them.
 
-    A member that is not a recipient learns only that an asset is restricted.
+    A member that is not a recipient learns only that an asset is restricted, and which recipients are waiting for
+    that member's consent (`awaiting`).
     """
     shares = {**core.stopped_shares, **core.shares}
     for asset in sorted(asset for asset in shares if asset > after):
@@ -73,7 +81,7 @@ def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[
                 stopped_partitions=_list_reported_stops(share),
             )
         elif share.is_restricted:
-            yield ShareTerms(asset, is_restricted=True)
+            yield ShareTerms(asset, is_restricted=True, recipients=awaiting.get(asset, ()))
 
 
 def _list_reported_stops(share: Share) -> tuple[str, ...]:

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple, TypeAlias
 
-from comity.attestation.state_machines.releases import find_consenting_owners
+from comity.attestation.state_machines.releases import find_consenting_owners, find_release_needs
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import find_lost_origin, iter_cross_coalition_inputs
+from comity.node.core.heads import resolve_effective_head
+from comity.node.core.partner_listings import index_share_terms
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -24,7 +26,7 @@ CACHED_VERSIONS_MAX: Final = 200_000
 
 _CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
 _Sources: TypeAlias = frozenset[tuple[str, str]]
-"""Partners' assets in a version's lineage, as (writer, asset). `ANY_ASSET` marks lineage that cannot be traced."""
+"""The assets in a version's lineage, as (writer, asset). `ANY_ASSET` marks lineage that cannot be traced."""
 
 
 class Exclusion(NamedTuple):
@@ -60,6 +62,108 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
     return [applicable[owner] for owner in sorted(applicable)]
 
 
+class PendingForward(NamedTuple):
+    """A partner's latest version of a shared asset, and the recipients that need this organization's consent."""
+
+    version: VersionRecord
+    receivers: list[str]
+
+
+def find_recipients_awaiting_consent(core: CoalitionCore, owner: str) -> dict[str, tuple[str, ...]]:
+    """Map each asset that isn't shared with `owner` to those of its recipients that still need that owner's consent."""
+    listings = (
+        listing for node, listing in core.partner_shares.by_node.items() if get_member_id(node) == owner
+    )
+    if not _has_releases(core) and not any(
+        terms.is_restricted for listing in listings for terms in listing.terms
+    ):
+        return {}
+    awaiting: dict[str, tuple[str, ...]] = {}
+    for asset, share in core.shares.items():
+        version = _find_latest_version(core, asset) if share.is_restricted and owner not in share.to else None
+        if version is None:
+            continue
+        receivers = tuple(
+            name
+            for name in share.to
+            if name in core.record_set.epoch.members
+            and _is_consent_missing(
+                core,
+                version,
+                name,
+                owner,
+                is_excluded=any(entry.owner == owner for entry in find_exclusions(core, version, name)),
+            )
+        )
+        if receivers:
+            awaiting[asset] = receivers
+    return awaiting
+
+
+def iter_pending_forwards(core: CoalitionCore) -> Iterator[PendingForward]:
+    """Yield the partners' shared assets that some recipient can't fetch until this organization consents.
+
+    The recipients are those that the partner's node last reported. The need for consent follows from this node's own
+    records and recipient lists.
+    """
+    own_member, members = core.identity.member, core.record_set.epoch.members.keys()
+    if own_member not in members:
+        return
+    for asset, terms in index_share_terms([core.partner_shares]).items():
+        listed = members if terms.is_shared and not terms.is_restricted else members & set(terms.recipients)
+        third_parties = sorted(listed - {own_member, core.record_set.epoch.find_asset_writer(asset)})
+        version = _find_latest_version(core, asset) if third_parties else None
+        if version is None or version.member not in members:
+            continue
+        receivers = [
+            name
+            for name in third_parties
+            if _is_consent_missing(
+                core, version, name, own_member, is_excluded=_is_excluded_by_own_list(core, version, name)
+            )
+        ]
+        if receivers:
+            yield PendingForward(version, receivers)
+
+
+def _find_latest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
+    """Return the version that is in effect in an asset's last partition."""
+    head = core.store.find_last_head(asset, core.coalition)
+    effective = resolve_effective_head(core.record_set, head) if head is not None else None
+    return core.record_set.get(effective.actuation, MaterializationRecord) if effective is not None else None
+
+
+def _has_releases(core: CoalitionCore) -> bool:
+    return any(bundle.policy.releases for bundle in core.policies)
+
+
+def _is_consent_missing(
+    core: CoalitionCore, version: VersionRecord, receiver: str, owner: str, *, is_excluded: bool
+) -> bool:
+    """Check whether a copy needs an owner's consent, either under a policy or because its list excludes `receiver`.
+
+    The result is false if the copy would be refused even with that consent.
+    """
+    governance = core.record_set.get_governance()
+    if governance is None or not (is_excluded or _has_releases(core)):
+        return False
+    needs = find_release_needs(core.record_set, governance, version, receiver, core.clock.now())
+    return (is_excluded or owner in needs.owners) and not needs.withheld and not needs.out_of_date
+
+
+def _is_excluded_by_own_list(core: CoalitionCore, version: VersionRecord, receiver: str) -> bool:
+    """Check whether a partner's node would report this organization in `find_exclusions`."""
+    own_member = core.identity.member
+    shares = (*core.shares.values(), *core.stopped_shares.values())
+    excluded = {share.asset for share in shares if share.is_restricted and receiver not in share.to}
+    if not excluded:
+        return False
+    sources = _trace_sources((core, version))
+    if not any((own_member, asset) in sources for asset in (*excluded, ANY_ASSET)):
+        return False
+    return own_member not in find_consenting_owners(core.record_set, version, receiver, core.clock.now())
+
+
 def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
     """Yield an `Exclusion` for each asset that a partner shares with some members, but not with `receiver`.
 
@@ -72,7 +176,7 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
         for terms in listing.terms
         if terms.is_restricted
     ]
-    allowed = {terms.asset for _, _, terms in restricted if receiver in terms.recipients}
+    allowed = {terms.asset for _, _, terms in restricted if terms.is_shared and receiver in terms.recipients}
     for coalition, owner, terms in restricted:
         if terms.asset not in allowed:
             yield Exclusion(coalition, owner, terms.asset)
@@ -97,7 +201,7 @@ def _find_unknown_owners(core: CoalitionCore) -> set[str]:
 
 
 def _trace_sources(newest: _CoalitionVersion) -> _Sources:
-    """Collect the partners' assets that a version is derived from, visiting each ancestor once."""
+    """Collect the assets that a version is derived from, visiting each ancestor once."""
     cache = newest[0].traced_sources
     if len(cache) > CACHED_VERSIONS_MAX:
         cache.clear()
@@ -158,14 +262,14 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
 
 
 def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
-    """Compute the partner assets that a version is derived from, for deciding who may receive the version.
+    """Compute the assets that a version is derived from, for deciding who may receive the version.
 
     `inherited` contains the same result for the version's direct inputs. That set is adjusted in three ways:
 
     - An asset is removed if its owner waived the right to consent.
     - An asset is removed if it belongs to the version's writer, because that writer chose the version's recipients
       itself.
-    - The version's own asset is added if it belongs to a partner.
+    - The version's own asset is added.
     """
     exempt = {version.member}
     for coalition, counterpart in list_records_across_coalitions(core, version) if inherited else ():
@@ -173,6 +277,4 @@ def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sou
         owners_before = {owner for parent in inputs for owner in _get_owners(parent)}
         exempt |= owners_before.difference(_get_owners(counterpart))
     sources = {(writer, asset) for writer, asset in inherited if writer not in exempt}
-    if version.member != core.identity.member:
-        sources.add((version.member, version.body.asset))
-    return frozenset(sources)
+    return frozenset({*sources, (version.member, version.body.asset)})

@@ -96,17 +96,29 @@ def explain_exclusion(
             owner can approve the copy. That command can't name a partner from another coalition, so it then uses
             `--to '*'`.
     """
-    recipient = quote_for_shell(member if is_member else ALL_MEMBERS)
-    command = (
-        f"comity release approve {quote_for_shell(asset)} --to {recipient} --coalition"
-        f" {quote_for_shell(coalition)}"
-    )
+    command = format_consent_command(asset, member if is_member else ALL_MEMBERS, coalition)
     text = f"{owner} must first run `{command}`, because it restricted who may receive data from {source}"
     if not source:
         text = (
             f"this version contains data from {owner}, and this node lost that owner's recipient lists because of a"
             f" restore or a corrupted file. The lists will be fetched again when the node for {owner} connects"
         )
+    return CodedReason("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
+
+
+def format_consent_command(asset: str, member: str, coalition: str) -> str:
+    return (
+        f"comity release approve {quote_for_shell(asset)} --to {quote_for_shell(member)} --coalition"
+        f" {quote_for_shell(coalition)}"
+    )
+
+
+def explain_pending_forward(asset: str, writer: str, member: str, owner: str, command: str) -> CodedReason:
+    """Explain to an owner that a partner has shared derived data with a member that needs the owner's consent."""
+    text = (
+        f"{writer} has shared {asset}, which is derived from your data, but {member} cannot receive it without your"
+        f" consent. To consent, run `{command}`"
+    )
     return CodedReason("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
 
 

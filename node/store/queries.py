@@ -652,6 +652,11 @@ class Store(Database):
         rows = self._fetch_matching_rows(sql_statements.HEADS, equal, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
+    def find_last_head(self, asset: str, coalition: bytes) -> Head | None:
+        """Return the head (latest version) of the asset's partition whose key sorts last."""
+        rows = self._fetch_rows(sql_statements.LAST_HEAD, asset=asset, coalition=coalition)
+        return Head(*rows[0]) if rows else None
+
     def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         """List the heads (latest versions) of the given partitions of an asset, ordered by partition."""
         names, heads = sorted(set(partitions)), list[Head]()

@@ -122,6 +122,10 @@ HEADS: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset = :asset{} ORDER BY coalition, partition LIMIT :limit
 """
+LAST_HEAD: Final = """
+SELECT coalition, asset, partition, generation, actuation FROM heads
+WHERE asset = :asset AND coalition = :coalition ORDER BY partition DESC LIMIT 1
+"""
 DOMAIN_HEADS: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset > :first AND asset < :last AND coalition = :coalition ORDER BY asset, partition LIMIT :limit

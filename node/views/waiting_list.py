@@ -45,8 +45,10 @@ from comity.node.derived_state.intent_status import (
 )
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.derived_state.query_approvals import list_declined_queries
+from comity.node.derived_state.recipient_lists import iter_pending_forwards
 from comity.node.derived_state.step_responses import build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason
+from comity.node.messages.copy_causes import explain_pending_forward, format_consent_command
 from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY, format_remedy
 from comity.node.views.approval_scope import build_scope_facts
 from comity.node.views.intents_and_decisions import build_intent_summary
@@ -79,10 +81,11 @@ def list_waiting(core: CoalitionCore) -> list[WaitingIntent]:
     - this node's own intents,
     - partners' intents that await an approval from someone in this organization,
     - steps that have no intent yet and whose run is paused in the queue,
-    - outputs that were left out of a permit until their code is reviewed, and
-    - versions that partners will receive as soon as someone approves them.
+    - outputs that were left out of a permit until their code is reviewed,
+    - versions that partners will receive as soon as someone approves them, and
+    - partners' shared assets that another member can't receive until this organization consents.
 
-    For the last three kinds, the entry's `intent` field is empty.
+    For the last four kinds, the entry's `intent` field is empty.
 
     If there are more than `LISTED_MAX` entries, each member gets an equal share of the list, and the newest entries are
     kept.
@@ -110,6 +113,7 @@ def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
         *list_unsubmitted_step_rows(core, list_held_runs(core)),
         *list_copies_awaiting_approval(core),
         *_iter_pending_copy_rows(core),
+        *_iter_pending_forward_rows(core),
     ]
     rows += _iter_unreviewed_rows(core)
     for tracked in core.requester.list_active_intents():
@@ -226,6 +230,24 @@ def _iter_pending_copy_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                 ],
                 "needs": needs,
             }
+
+
+def _iter_pending_forward_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
+    """Yield a waiting-list row for each step of a partner whose shared outputs need this organization's consent."""
+    rows: dict[tuple[str, str], WaitingSummary] = {}
+    for version, receivers in iter_pending_forwards(core):
+        if (intent := core.record_set.get(version.body.intent, Intent)) is None:
+            continue
+        asset, summary = version.body.asset, build_deferred_row(core, intent)
+        empty: WaitingSummary = {**summary, "at": version.header.at, "assets": []}
+        # Notifications identify a row by its run and step.
+        row = rows.setdefault((summary["run"], summary["step"]), empty)
+        row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
+        for receiver in receivers:
+            command = format_consent_command(asset, receiver, core.name)
+            cause = explain_pending_forward(asset, version.member, receiver, core.identity.member, command)
+            row["needs"].append({**reason_to_json(cause), "deed": command})
+    yield from rows.values()
 
 
 def _get_sort_key(row: WaitingSummary) -> tuple[int, str, str, str]:

@@ -314,8 +314,8 @@ class ShareTerms(CanonicalStruct, frozen=True):
     They are reported both for assets that are shared now and for assets that used to be.
 
     Attributes:
-        is_shared: whether the asset is shared with the member that receives this report. If it isn't, `recipients` and
-            `partitioning` are left empty.
+        is_shared: whether the asset is shared with the member that receives this report. If it isn't,
+            `partitioning` is left empty, and `recipients` has only those that are waiting for that member's consent.
         is_restricted: whether passing the data to anyone other than `recipients` requires the writer's consent.
         stopped_partitions: the partitions of a shared asset that the writer no longer serves.
     """

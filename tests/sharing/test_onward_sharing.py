@@ -106,6 +106,52 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monke
     ]
 
 
+def list_awaited_consents(member):
+    return [need for row in member.comity("waiting") for need in row["needs"]]
+
+
+def list_awaited_recipients(member):
+    return [need["parameters"]["member"] for need in list_awaited_consents(member)]
+
+
+@pytest.mark.parametrize("recipients", [(), (SOUTH,), (SOUTH, NORTH)], ids=["all", "hidden", "visible"])
+def test_owner_is_told_that_a_forward_awaits_its_consent(here, recipients):
+    east = here.member(EAST)
+    study = create_shared_study(here, UNSEALED_POLICY, "", south := here.member(SOUTH), east)
+    study.institute.comity("share", "released", *(word for name in recipients for word in ("--to", name)))
+    study.release()
+    forward(study)
+    expected = [SOUTH] if recipients else sorted([EAST, SOUTH])
+    wait_until_truthy(lambda: list_awaited_recipients(study.north) == expected)
+    assert list_awaited_consents(east) == list_awaited_consents(south) == []
+    for need in list_awaited_consents(study.north):
+        assert (need["code"], need["parameters"]["asset"]) == ("copy_not_agreed", FORWARDED)
+        assert need["deed"] in " ".join(study.north.run_for_output("waiting").split())
+        study.north.comity(*shlex.split(need["deed"])[1:])
+    assert list_awaited_consents(study.north) == []
+    wait_until_truthy(lambda: try_read(study, south) == "")
+
+
+def test_forward_stops_waiting_when_it_is_withdrawn_or_needs_no_consent(here):
+    study = create_shared_study(here, UNSEALED_POLICY, "", here.member(SOUTH))
+    study.release()
+    forward(study)
+    for member, options, expected in (
+        (study.institute, (), [SOUTH]),
+        (study.institute, ("--stop",), []),
+        (study.institute, (), [SOUTH]),
+        (study.north, (), []),
+        (study.north, ("--stop",), [SOUTH]),
+    ):
+        member.comity("share", "released", "--to", SOUTH, *options)
+        wait_until_truthy(lambda expected=expected: list_awaited_recipients(study.north) == expected)
+    run_source_step("released", build_marked_table(), **study.build_step_options(study.institute))
+    wait_until_truthy(lambda: not list_awaited_recipients(study.north))
+    # The institute's recipients no longer concern the clinic.
+    path = study.north.home / "partner-shares.json"
+    wait_until_truthy(lambda: f'"recipients":["{SOUTH}"]' not in path.read_text())
+
+
 @pytest.mark.parametrize("waived", ["staging", "released"])
 def test_waiver_removes_forwarding_restriction(here, waived):
     study, south = start(here)

@@ -7,6 +7,7 @@ from comity.protocol.exchange.frames import DeclineFrame, ProblemFrame
 DENY_ALL = CoreCallbacks(
     read_audit_mode=AuditModePatterns,
     has_left=lambda: False,
+    find_recipients_awaiting_consent=lambda core, owner: {},
     handle_key_request=lambda core, request: ProblemFrame("no_answer"),
     handle_voucher_request=lambda core, request: DeclineFrame("starting"),
     can_roll_back_to=lambda core, version: False,

@@ -35,8 +35,9 @@ def waiting(at: ListOptions) -> None:
 
     The list includes this node's own pending intents. It includes a partner's intent if your node voted to
     defer it until someone in your organization approves it or reviews its code. Results that need approval
-    before they are sent to partners are also listed. Finally, the command lists proposed configuration
-    versions (epochs) that your organization has not signed yet.
+    before they are sent to partners are also listed, as are partners' shares of your data that need your
+    consent. Finally, the command lists proposed configuration versions (epochs) that your organization has not
+    signed yet.
     """
     signing = at.load_signing_context()
     page = fetch_page(at, "waiting")

@@ -184,7 +184,7 @@ def _format_incoming(home: NodeDirectory) -> Iterator[str]:
     for asset in assets:
         terms = by_asset[asset]
         status = "shared with you" if terms.is_shared else "no longer shared with you"
-        if terms.recipients:
+        if terms.is_shared and terms.recipients:
             status += f", and restricted to {', '.join(terms.recipients)}"
         yield f"  {unescape_asset_names(asset)} is {status}."
 
