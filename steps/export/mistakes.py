@@ -18,6 +18,8 @@ from comity.protocol.serialization.name_escaping import AssetName, unescape_asse
 from comity.steps.enforcement.column_names import find_replaced_columns, resolve_column_obligations
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.masking import normalize_person_ids
+from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
+from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
@@ -75,6 +77,15 @@ def _has_same_values(one: Any, other: Any) -> bool:
             if rows == len(one):
                 return bool(pc.count_distinct(texts).as_py() >= DISTINCT_VALUES_MIN)
     return False
+
+
+def require_no_nested_fields(schema: Any, permitted: PermittedOutput) -> None:
+    """Refuse nested fields even in JSON that the permit allows, because a delivered file could lose the JSON type."""
+    allowed = permitted.filter_allowed_columns(schema.names)
+    unchanged = set(allowed) - find_replaced_columns(allowed, permitted)
+    require_no_unrestrictable_columns(
+        (name for name in iter_nested_columns(schema) if name in unchanged), permitted
+    )
 
 
 def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:

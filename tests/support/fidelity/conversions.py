@@ -57,7 +57,6 @@ ENUMS = ["level", "levels"]
 
 CONVERSIONS = [
     Conversion("Nested fields", Effect.REFUSED, ["record"], restrictions=["drop", "keep"]),
-    Conversion("Nested categories", Effect.REFUSED, ["levels"], restrictions=RESTRICTED),
     Conversion("Unused categories", Effect.UNTYPED, CATEGORIES, restrictions=RESTRICTED),
     Conversion(
         "Ordered categories", Effect.WARNED, CATEGORIES, restrictions=RESTRICTED, needs_partitions=True
