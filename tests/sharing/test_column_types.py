@@ -164,3 +164,11 @@ def test_json_is_refused_if_the_classified_columns_are_unknown(check, tmp_path):
     assert check(data, permit) == NESTED
     received = FileCheckJob(str(tmp_path / "upload"), permit, is_full=False, is_received=True)
     assert run_check_job(received).checked
+
+
+@pytest.mark.parametrize("address", ["ann@gmail.com", "ann\\u0040gmail.com"])
+def test_pii_scan_reads_the_values_of_a_json_column(check, address):
+    table = pa.table({"tags": pa.array([f'{{"contact": "{address}"}}'], pa.json_())})
+    with pytest.raises(UnwritableError) as caught:
+        restrict_table(table, PERMIT)
+    assert check(to_parquet(table)) == caught.value.cause.code != NESTED
