@@ -152,6 +152,10 @@ def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
                 words in calls for words in ("wrote 6 rows", "returned 1 row,", "FROM salaries", "<b>")
             )
             assert "clinic.example/drafts/**" in page.locator(".delegation").inner_text()
+            navigate_to(page, "Disclosures")
+            page.locator(".disclosure", has_text="salaries").locator(".toggle").click()
+            details = page.locator(".details:visible").inner_text()
+            assert ("2 columns" in details, "Approved by" in details) == (True, True)
 
         one_intent = one.list_tool_calls()[0]["intents"][0]
         with launch_browser() as at, at.open_session() as screen:
