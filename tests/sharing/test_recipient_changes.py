@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 
+import msgspec
 import pytest
 
+from audit_scenario import read_decision_rows, resign_rows
 from comity.node.cli.running import share as share_command
 from comity.node.client import NodeClient, NodeError, share_client
 from comity.node.client.share_schemas import ShareRequest
 from comity.node.intents.execution import recipient_observations, shares
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.protocol.bodies.recipient_changes import RECIPIENT_SUBJECT
+from comity.protocol.bodies.recipient_changes import RECIPIENT_SUBJECT, decode_recipient_change
 from comity.protocol.errors import ConfigError, StoreError
+from comity.protocol.serialization.encoding import encode
+from command_line import run_comity
 from sealed_study import UNSEALED_POLICY
 from study_coalitions import (
     INSTITUTE,
@@ -164,6 +168,19 @@ def test_report_lists_changes_and_filters_them_by_partner(harness, north):
         rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
         listed = [(row["recipient"], row["change"]) for row in rows if row["asset"].endswith("reported")]
         assert sorted(listed) == changes
+
+
+def test_verify_rejects_a_recipient_that_the_node_did_not_sign(harness, north, tmp_path):
+    update(north, "lists/forged", INSTITUTE)
+    folder = harness[0].place / "forged"
+    north.run_for_output("audit", "--out", folder)
+    rows = read_decision_rows(folder)
+    row = next(row for row in rows if row["asset"].endswith("forged"))
+    change = decode_recipient_change(bytes.fromhex(row["change_details"]))
+    row["recipient"] = SOUTH
+    row["change_details"] = encode(msgspec.structs.replace(change, to=SOUTH)).hex()
+    result = run_comity("verify", resign_rows(north, folder, tmp_path, rows), status=1)
+    assert "folder_wrong" in result.errors and row["record"][:16] in result.errors
 
 
 def test_changes_survive_pruning_and_a_restore(harness, north):

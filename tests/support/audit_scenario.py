@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ from comity.node.audit.file_encoding import encode_csv_header, encode_csv_row, r
 from comity.node.audit.row_writing import ReportWriter
 from comity.node.audit.statement import ReportStatement
 from comity.node.client import ReleaseRequest, StepMeasurement, WithdrawalRequest
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import Release
 from comity.protocol.serialization.identifiers import sha256
 from command_line import CommandResult, run_comity
@@ -187,3 +189,10 @@ async def _simulate_activity(made: AuditScenario) -> None:
     )
     await materialize_output(made.south, theirs, b"theirs")
     await submit_step(made.south, build_step_request("plain/own", purpose="survival_study"))
+
+
+def resign_rows(member, original, place, rows, *, with_page=True):
+    """Copy a report into `place` with other rows, sign it again as `member`, and return the copy's path."""
+    folder = shutil.copytree(original, place / "edited")
+    (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
+    return resign_report(folder, SimpleNamespace(home=NodeDirectory(member.home)), with_page=with_page)

@@ -2,17 +2,15 @@
 
 import csv
 import html
-import shutil
 import sqlite3
 import time
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 
-from audit_scenario import read_decision_rows, resign_report
+from audit_scenario import read_decision_rows, resign_report, resign_rows
 from comity.node.client.audit_client import AuditClient
 from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -49,12 +47,6 @@ def summarize(rows):
 def get_upload(rows):
     (row,) = (row for row in rows if row["outcome"] == "delivery_reported")
     return row
-
-
-def resign_rows(member, original, place, rows, *, with_page=True):
-    folder = shutil.copytree(original, place / "edited")
-    (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
-    return resign_report(folder, SimpleNamespace(home=NodeDirectory(member.home)), with_page=with_page)
 
 
 @pytest.fixture(scope="module")
