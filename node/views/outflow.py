@@ -13,7 +13,7 @@ from collections.abc import Generator, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from comity.attestation.state_machines.releases import RELEASED_TO, is_fetch_permission_only
+from comity.attestation.state_machines.releases import RELEASED_TO, is_fetch, is_fetch_permission_only
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
@@ -65,6 +65,7 @@ class Egress(NamedTuple):
         derived_from: for a forward, this organization's assets that the version is known to be derived from.
         is_confirmed: false for a partner's step that isn't known to have started, and for a version of `comity export`
             whose upload wasn't reported.
+        is_fetched: for a copy, whether the partner downloaded it through a share.
     """
 
     path: EgressPath
@@ -73,6 +74,7 @@ class Egress(NamedTuple):
     via: str = ""
     derived_from: tuple[str, ...] = ()
     is_confirmed: bool = True
+    is_fetched: bool = False
 
 
 class _Event(NamedTuple):
@@ -283,7 +285,9 @@ class _EventReader:
             path, disclosure = path._replace(asset=_get_listed_name(path.asset)), self._reader.read(core, row)
             if path.how == "answer":
                 disclosure = Disclosure(path.asset, authorizations=disclosure.authorizations)
-            return Egress(path, disclosure, tuple(list_copy_approvers(core, row.id, body)))
+            approvers = list_copy_approvers(core, row.id, body)
+            is_fetched = path.how == "copy" and is_fetch(body)
+            return Egress(path, disclosure, tuple(approvers), is_fetched=is_fetched)
         if row.id not in self._sources:
             self._sources[row.id] = yield from _find_own_sources(core, version)
         sources, is_complete = self._sources[row.id]

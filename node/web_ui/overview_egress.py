@@ -102,7 +102,7 @@ def _describe_group(
             "record": found[egress].record.hex(),
             "policies": list(map(describe_authorization, egress.disclosure.authorizations)),
             "copy_approved_by": egress.copy_approved_by,
-            "granted": _list_grants(egress, found[egress].at) if path.how == "copy" else [],
+            "granted": _list_grants(egress, found[egress].at) if egress.is_fetched else [],
         }
         for egress in group[:AUTHORIZATIONS_MAX]
     ]

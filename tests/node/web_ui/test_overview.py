@@ -6,13 +6,27 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.state_machines.releases import sign_copy_record
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.state_machines.releases import (
+    DELIVERY_PARAMETER,
+    MEMBER,
+    PERMIT,
+    RELEASED_TO,
+    THROUGH_NODE,
+    sign_copy_record,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.views.uses import Period, collect_asset_uses
 from comity.node.web_ui import overview
 from comity.node.web_ui.overview import OverviewBuilder
-from comity.protocol.bodies.execution import MaterializationRecord, OutputPartition, PartitionGroup, Start
+from comity.protocol.bodies.execution import (
+    MaterializationRecord,
+    Observation,
+    OutputPartition,
+    PartitionGroup,
+    Start,
+)
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from lineage_scenarios import (
@@ -158,14 +172,16 @@ def test_partners_use_is_confirmed_and_counted_only_by_its_start() -> None:
         ]
 
 
-def test_copy_under_a_share_that_predates_recorded_grants_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_fetch", [False, True])
+def test_only_a_fetch_is_attributed_to_a_share(monkeypatch: pytest.MonkeyPatch, *, is_fetch: bool) -> None:
     world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
     core, table = create_standalone_core(world, NORTH), materialize_released_asset(world, NORTH)
-    core.admit_records([sign_copy_record(world[NORTH].node, table, SOUTH, START)])
-
-    def list_grants() -> Any:
-        return shown(builder, core, world, NORTH)["left"][0]["allowed"][0]["granted"]
-
-    assert list_grants() == []
-    monkeypatch.setattr(core, "stopped_shares", {f"{NORTH}/released": (SOUTH,)})
-    assert list_grants() is None
+    through_node = {DELIVERY_PARAMETER: THROUGH_NODE, PERMIT: "aa" * 32} if is_fetch else {}
+    body = Observation(NO_SALT, RELEASED_TO, parameters={MEMBER: SOUTH, **through_node})
+    copy = world[NORTH].node.create_record(
+        "observation", body, START, subject=(table.id,), outcome="observed"
+    )
+    assert not core.admit_records([copy]).rejected
+    monkeypatch.setattr(core, "stopped_shares", {f"{NORTH}/released": (INSTITUTE,)})
+    granted = shown(builder, core, world, NORTH)["left"][0]["allowed"][0]["granted"]
+    assert granted == (None if is_fetch else [])
