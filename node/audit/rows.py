@@ -237,7 +237,9 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
         ]
     else:
         sentences = _describe_request(row, wording, format_version)
-    sentences.append(wording(f"basis.{row.basis}") if row.basis else "")
+    # For an adoption, Comity observed the stored data, but not the write that this sentence would claim.
+    if row.basis and (row.basis, row.status) != ("observed", "adopted"):
+        sentences.append(wording(f"basis.{row.basis}"))
     sentences.append(wording("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
     return " ".join(filter(None, sentences))
 

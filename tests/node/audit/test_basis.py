@@ -3,7 +3,7 @@
 import pytest
 
 from comity.node.audit.row_recipients import find_basis
-from comity.node.audit.rows import DELIVERY_OUTCOME, ReportRow
+from comity.node.audit.rows import DELIVERY_OUTCOME, ReportRow, describe_row
 from memory_coalition import NORTH, SOUTH
 
 WRITTEN = {"outcome": "execute", "decision": "aa", "versions": ("bb",)}
@@ -25,3 +25,13 @@ EXPORTED = WRITTEN | {"classes_left": ("outgoing",)}
 def test_basis_depends_on_the_event_and_on_who_recorded_it(fields, own, partners):
     rows = [ReportRow(at="", record="", asset="table", member=member, **fields) for member in (NORTH, SOUTH)]
     assert [find_basis(row, NORTH) for row in rows] == [own, partners]
+
+
+def test_adopted_export_is_not_described_as_an_observed_write():
+    def has_basis_sentence(status, basis):
+        fields = {"at": "", "record": "", "asset": "table", "member": NORTH, "status": status, **EXPORTED}
+        return describe_row(ReportRow(**fields, basis=basis)) != describe_row(ReportRow(**fields))
+
+    assert has_basis_sentence("written", "observed")
+    assert has_basis_sentence("adopted", "declared")
+    assert not has_basis_sentence("adopted", "observed")
