@@ -73,12 +73,19 @@ class PlannedStep:
         return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.is_indivisible, purpose)
 
     def to_unsubmitted_step(self) -> LaunchStepSpec:
-        """Describe just enough of this step to find its coalitions, with one partition of each asset."""
-        outputs = {
-            spec.asset: OutputSpec(spec.asset, spec.partition, reads=spec.reads) for spec in self.outputs
-        }
+        """Describe just enough of this step to find its coalitions, and to tell it from a step for another range.
+
+        The result has the first and last partition of each output, and one partition of each input.
+        """
+        first = {spec.asset: spec for spec in reversed(self.outputs)}
+        last = {spec.asset: spec for spec in self.outputs}
+        outputs = [
+            OutputSpec(spec.asset, spec.partition, reads=spec.reads)
+            for spec in self.outputs
+            if spec is first[spec.asset] or spec is last[spec.asset]
+        ]
         inputs = {spec.asset: InputSpec(spec.asset, spec.partition) for spec in self.inputs}
-        return LaunchStepSpec(self.name, list(outputs.values()), list(inputs.values()))
+        return LaunchStepSpec(self.name, outputs, list(inputs.values()))
 
     def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
         """Convert this step to a `LaunchStepSpec` that a dry run can evaluate before the step's inputs exist.

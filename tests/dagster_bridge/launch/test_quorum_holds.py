@@ -104,6 +104,21 @@ def test_run_is_held_until_a_later_step_has_a_quorum(here, north, offline_partne
     assert queue.launched_run_ids == [internal, shared]
 
 
+def test_only_runs_for_the_same_partitions_are_duplicates(here, north, offline_partner, monkeypatch):
+    monkeypatch.setattr("comity.dagster_bridge.introspection.launch_facts.LAUNCH_STEPS_MAX", 0)
+    options = 'partitions_def=dg.StaticPartitionsDefinition(["a", "b", "c"])'
+    file = here.place / "code/partitioned_quorum_definitions.py"
+    file.parent.mkdir()
+    file.write_text(DEFINITIONS.replace("@dg.asset", f"@dg.asset({options})"))
+    tags = {"dagster/sensor_name": "new_sales"}
+    with open_run_queue(here.place / "dagster", file, north.home) as queue:
+        runs = []
+        for first in ("b", "a", "a"):
+            runs.append(queue.submit("sales", "released", partition=first, last="c", tags=tags))
+            queue.run_daemon_iterations()
+        assert [queue.get_status(run) for run in runs] == ["QUEUED", "QUEUED", "CANCELED"]
+
+
 def launch_status(member, run):
     (status,) = member.bridge.get_run_statuses(RunStatusRequest([run]))
     return status.standing
