@@ -146,7 +146,9 @@ async def _find_step_without_quorum(
     for unit in request.unsubmitted:
         step = launches.build_step_request(request, unit)
         causes = await at.service.call(launches.list_missing_quorums, at.core, step, without_quorum)
-        if causes and await at.service.call(at.is_in_scope, step):
+        if not causes:
+            continue
+        if await at.service.call(at.is_in_scope, step):
             return [(unit, StepResponse(intent="", outcome="held", causes=causes))]
     return []
 

@@ -48,6 +48,8 @@ async def run_evidence_fetching(service: CoalitionService) -> None:
             incomplete.clear()
         if nodes - earlier_nodes or trio.current_time() >= retry_at:
             for _ in range(len(incomplete)):
+                # A stalled peer makes every retry slow, and new decisions must not wait for all of them.
+                checked = await fetch_missing_evidence(service, checked, incomplete.append)
                 await _fetch_for_rows(service, [incomplete.popleft()], incomplete.append)
             retry_at = trio.current_time() + RETRY_EVERY_S
         checked = await fetch_missing_evidence(service, checked, incomplete.append)

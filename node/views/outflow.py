@@ -28,7 +28,13 @@ from comity.node.views.uses import (
     list_forward_approvers,
     may_have_read_inputs,
 )
-from comity.node.views.version_disclosures import Contents, Disclosure, DisclosureReader, find_record_row
+from comity.node.views.version_disclosures import (
+    Contents,
+    Disclosure,
+    DisclosureReader,
+    find_record_row,
+    inherit_replacements,
+)
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -192,7 +198,7 @@ class _EventReader:
         self._member = core.identity.member
         self._reader = DisclosureReader()
         self._inputs = dict[bytes, Disclosure]()
-        self._sources = dict[bytes, tuple[set[str], bool]]()
+        self._sources = dict[bytes, tuple[set[Disclosure], bool]]()
         self._egresses = dict[Egress, Egress]()
 
     def share_egress(self, event: _Event) -> _Event:
@@ -289,7 +295,7 @@ class _EventReader:
             is_fetched = path.how == "copy" and is_fetch(body)
             return Egress(path, disclosure, tuple(approvers), is_fetched=is_fetched)
         if row.id not in self._sources:
-            self._sources[row.id] = yield from _find_own_sources(core, version)
+            self._sources[row.id] = yield from _find_own_sources(core, version, self._reader)
         sources, is_complete = self._sources[row.id]
         if not is_complete:
             self.incomplete.add(record)
@@ -300,7 +306,10 @@ class _EventReader:
         if not all(authorization.epoch for authorization in disclosure.authorizations):
             self.incomplete.add(record)
         approvers = list_forward_approvers(core, path.asset, path.to, header.at)
-        return Egress(path, disclosure, tuple(approvers), row.member, tuple(sorted(sources)))
+        if is_complete:
+            disclosure = disclosure._replace(contents=inherit_replacements(disclosure.contents, sources))
+        assets = sorted({_get_listed_name(source.asset) for source in sources})
+        return Egress(path, disclosure, tuple(approvers), row.member, tuple(assets))
 
     def _iter_own_step_events(self, row: RecordRow, intent: Intent) -> Iterator[_Event]:
         for path, output in _iter_own_egress_paths(intent):
@@ -319,10 +328,11 @@ def _is_awaiting_delivery(core: CoalitionCore, version_id: bytes, version: Mater
 
 
 def _find_own_sources(
-    core: CoalitionCore, version: MaterializationRecord
-) -> Generator[None, None, tuple[set[str], bool]]:
-    """Return this organization's nearest assets in a partner's lineage, and whether no record on the way is missing."""
-    sources, is_complete = set[str](), True
+    core: CoalitionCore, version: MaterializationRecord, reader: DisclosureReader
+) -> Generator[None, None, tuple[set[Disclosure], bool]]:
+    """Describe this organization's nearest versions in a partner's lineage, and say if that lineage is complete."""
+    sources = set[Disclosure]()
+    is_complete = True
     pending, seen = list(version.inputs), set(version.inputs)
     while pending:
         row = find_record_row(core, pending.pop())
@@ -330,7 +340,7 @@ def _find_own_sources(
         if row is None or source is None:
             is_complete = False
         elif row.member == core.identity.member:
-            sources.add(_get_listed_name(source.asset))
+            sources.add(reader.read(core, row))
         else:
             pending += set(source.inputs) - seen
             seen.update(source.inputs)

@@ -216,6 +216,20 @@ class DisclosureReader:
         return Disclosure(source, contents, tuple(authorizations))
 
 
+def inherit_replacements(contents: Contents, sources: Iterable[Disclosure]) -> Contents:
+    """Mark a forwarded column as replaced if every source version with a column of that name had replaced it."""
+    replaced = set[tuple[str, str]]()
+    unchanged = set[str]()
+    for source in sources:
+        if not source.contents.columns:
+            return contents
+        replaced |= source.contents.replaced
+        names = set(map(unescape_column_name, source.contents.columns))
+        unchanged |= names - {name for name, _ in source.contents.replaced}
+    inherited = set(map(unescape_column_name, contents.columns)) - unchanged
+    return contents._replace(replaced=contents.replaced | {pair for pair in replaced if pair[0] in inherited})
+
+
 def _find_replaced_columns(
     permits: Sequence[PermittedPartition], media_type: str, columns: Sequence[str]
 ) -> frozenset[tuple[str, str]]:

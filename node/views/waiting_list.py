@@ -428,6 +428,7 @@ def _build_unsubmitted_step_row(core: CoalitionCore, run: HeldRun, step: HeldSte
         "at": run.since,
         "realm": step.realm,
         "standing": "unasked",
+        "has_started": False,
         "own_vote": "",
         "requester": "",
         "purpose": step.purpose or run.purpose,

@@ -173,7 +173,9 @@ def _get_recipient_kind(detail: dict[str, Any]) -> str:
 
 
 def _summarize(details: list[_Detail]) -> dict[str, Any]:
-    rows = [detail.row for detail in details]
+    # The summary of a confirmed disclosure leaves out what may not have happened.
+    counted = [detail for detail in details if detail.row["is_confirmed"]] or details
+    rows = [detail.row for detail in counted]
     personal, replaced, sources = set[str](), set[str](), set[str]()
     for row in rows:
         personal.update(row["classed"].keys() - row["replaced"].keys())
@@ -181,19 +183,17 @@ def _summarize(details: list[_Detail]) -> dict[str, Any]:
         sources.update(row["derived_from"])
     is_unknown = any(not row["columns"] and row["how"] != "answer" for row in rows)
     states = {"unmasked": personal, "unknown": is_unknown, "replaced": replaced, "none": True}
-    # The count and the time of a confirmed disclosure leave out what may not have happened.
-    counted = [detail for detail in details if detail.row["is_confirmed"]] or details
     return {
         "how": sorted({row["how"] for row in rows}),
         "basis": min((row["basis"] for row in rows), key=BASES.index),
-        "is_confirmed": counted[0].row["is_confirmed"],
+        "is_confirmed": rows[0]["is_confirmed"],
         "via": next((row["via"] for row in rows if row["via"]), ""),
         "derived_from": sorted(sources),
         "personal": next(state for state, applies in states.items() if applies),
         "personal_columns": sorted(personal),
         "replaced_columns": sorted(replaced),
         "times": len(set[Hashable]().union(*(detail.events for detail in counted))),
-        "at": counted[0].row["at"],
+        "at": rows[0]["at"],
     }
 
 

@@ -106,6 +106,23 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monke
     ]
 
 
+def test_forwarded_pseudonym_is_not_listed_as_unmasked(here):
+    entries = {f"{NORTH}/released": 'open\npseudonymize = ["name"]', "*/**": "open"}
+    personal = '[column_classes]\npersonal = ["name", "days"]\n'
+    study, south = start(here, build_policy_toml(entries).replace("[[assets]]", personal + "[[assets]]", 1))
+    study.north.comity("share", "released", "--to", SOUTH)
+    study.release()
+    forward(study)
+    assert try_read(study, south) == ""
+    start_web_ui(here, study.north)
+
+    def list_forwards():
+        return [row for row in fetch_overview(study.north)["disclosures"] if row["how"] == ["forward"]]
+
+    (row,) = wait_until_truthy(list_forwards)
+    assert (row["personal_columns"], row["replaced_columns"]) == (["days"], ["name"])
+
+
 def list_awaited_consents(member):
     return [need for row in member.comity("waiting") for need in row["needs"]]
 

@@ -180,7 +180,8 @@ def test_verify_rejects_a_recipient_that_the_node_did_not_sign(harness, north, t
     row["recipient"] = SOUTH
     row["change_details"] = encode(msgspec.structs.replace(change, to=SOUTH)).hex()
     result = run_comity("verify", resign_rows(north, folder, tmp_path, rows), status=1)
-    assert "folder_wrong" in result.errors and row["record"][:16] in result.errors
+    assert "folder_wrong" in result.errors
+    assert row["record"][:16] in result.errors
 
 
 def test_changes_survive_pruning_and_a_restore(harness, north):

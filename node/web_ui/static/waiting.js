@@ -63,7 +63,7 @@ function waitingCard(row, said) {
   const key = (row.version || row.intent).slice(0, 16) || `${row.coalition}-${row.run}-${row.step}`;
   const silent = Object.entries(row.votes).filter(([, word]) => word === "silent");
   const copies = row.needs.some((each) => each.code.startsWith("copy_"));
-  const told = copies ? [row.member, " created ", row.version ? `version ${row.assets[0].generations[0]} of ` : null, made(row.assets, row.member, row.realm), ", but no copy has been sent to partners yet."] : sentence({ ...row, open: true });
+  const told = copies ? [row.member, " created ", row.version ? `version ${row.assets[0].generations[0]} of ` : null, made(row.assets, row.member, row.realm), ", and a copy is waiting for approval."] : sentence({ ...row, open: true });
   return el(
     "article",
     { class: "card", "aria-labelledby": `w-${key}` },
