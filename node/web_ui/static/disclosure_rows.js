@@ -41,7 +41,7 @@ const CSV_COLUMNS = {
   asset: (row) => row.asset,
   how: (row) => row.how,
   basis: (row) => row.basis,
-  confirmed: (row) => row.is_confirmed,
+  confirmed: (row) => row.is_confirmed && row.basis !== "declared",
   via: (row) => row.via,
   derived_from: (row) => row.derived_from,
   personal: (row) => row.personal,

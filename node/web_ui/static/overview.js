@@ -79,15 +79,24 @@ function renderRecipientTotal(data) {
   /** @type {Json[]} */
   const rows = data.disclosures.filter((/** @type {Json} */ row) => row.personal !== "none");
   const known = rows.filter((row) => row.recipient && row.is_confirmed && row.personal !== "unknown");
-  const count = new Set(known.map((row) => row.recipient)).size;
-  const unmasked = new Set(known.filter((row) => row.personal === "unmasked").map((row) => row.recipient))
-    .size;
+  const count = countRecipients(known);
+  const unmasked = countRecipients(known.filter((row) => row.personal === "unmasked"));
   const isPartial = data.unenforced.length > 0 || data.disclosures_count > data.disclosures.length;
   const mayBeMore = isPartial || known.length < rows.length || known.some((row) => row.recipient === "*");
   const value = mayBeMore ? (count ? `${count} or more` : "Unknown") : count;
   const note = count ? `${unmasked}${mayBeMore ? " or more" : ""} unmasked` : "None recorded by name";
   const address = linkToDisclosures({ days: data.days, personal: "possible" });
   return renderTotal("recipients", address, "Recipients of personal data", value, note);
+}
+
+/**
+ * Count a destination only if its export has no declared recipient, because both stand for the same party.
+ * @param {Json[]} rows
+ */
+function countRecipients(rows) {
+  const declared = new Set(rows.filter((row) => row.recipient_kind === "declared").map((row) => row.asset));
+  const distinct = rows.filter((row) => row.recipient_kind !== "destination" || !declared.has(row.asset));
+  return new Set(distinct.map((row) => row.recipient)).size;
 }
 
 /** @type {(name: string, href: string, label: string, value: string | number, note: string) => Node} */

@@ -34,7 +34,7 @@ export async function waiting(key) {
       said.rows.length || said.proposals.length ? null : el("p", { class: "lead" }, "Nothing is waiting."),
       yours.length ? el("p", { class: "lead" }, count(yours, "your response")) : null,
       yours.map((row) => waitingCard(row, said)),
-      others.length ? el("p", { class: "lead" }, count(others, "someone else or for a missing requirement")) : null,
+      others.length ? el("p", { class: "lead" }, count(others, "something that you can't provide on this page")) : null,
       !key && others.some((row) => roles(row.needs).length) ? el("p", {}, "To approve requests, ", el("a", { href: "#/key", id: "to-key" }, "create your key"), " first.") : null,
       others.map((row) => waitingCard(row, said)),
       said.count > said.rows.length ? el("p", {}, `Additional waiting requests not shown: ${said.count - said.rows.length}.`) : null,

@@ -141,6 +141,24 @@ async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, scree
     await screen.run_in_first_tab(visit)
 
 
+async def test_destination_and_declared_recipient_of_one_export_count_once(exporter, screen):
+    north, _ = exporter
+
+    def add_deliveries(route):
+        data = route.fetch(headers=route.request.all_headers()).json()
+        declared = next(row for row in data["disclosures"] if row["recipient"]) | {"personal": "unmasked"}
+        delivery = declared | {"recipient": "s3://a/b", "recipient_kind": "destination", "how": ["delivery"]}
+        other = delivery | {"recipient": "s3://c/d", "asset": f"{NORTH}/other"}
+        route.fulfill(json=data | {"disclosures": [declared, delivery, other], "disclosures_count": 3})
+
+    def visit(page):
+        page.route("**/api/overview*", add_deliveries)
+        open_overview(page, north)
+        assert page.inner_text("#total-recipients b") == "2"
+
+    await screen.run_in_first_tab(visit)
+
+
 async def test_disclosures_are_paged_filtered_and_downloaded_as_text(exporter, screen):
     north, count = exporter
 
