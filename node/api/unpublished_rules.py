@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
@@ -218,7 +219,8 @@ def _compare_with_published(
                 " version"
             )
             if not core.is_sole_member:
-                return _UnpublishedEdit(problem, "Get the newer file from the member that published it")
+                review = f"{REVIEW_COMMAND} --coalition {shlex.quote(core.name)}"
+                return _UnpublishedEdit(problem, f"To update the file, run `{review}`")
             return _UnpublishedEdit(
                 problem,
                 "Update the project's policy, or revert to the project's version with"

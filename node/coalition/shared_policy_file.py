@@ -3,19 +3,21 @@
 Members exchange compiled policies, not source files. A new member therefore has no policy file, and an existing
 member's file becomes outdated when a partner changes a column list, such as `keep`.
 
-A policy file can't be fully recovered from the compiled policy. This module can regenerate only the initial rules from
-`comity coalition invite`, and added entries with the column lists that `comity policy review` writes.
+Where it is enough to add entries and column lists, this module edits the existing file or the invitation's template,
+which preserves comments. Otherwise, it derives new files from the signed policy.
 """
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.decompiled_policy import decompile_policy
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.governance_files import PolicySource, read_policy
 from comity.node.coalition.initial_policy import TAXONOMY_FILE, generate_shared_policy_files
@@ -36,30 +38,53 @@ def regenerate_policy_files(path: Path, coalition_file: CoalitionFile) -> dict[P
     The result is empty if the file already matches the active policy, or if the file has local edits.
 
     Raises:
-        `ConfigError`: if the file can't be regenerated, because it would take more than updating column lists such as
-            `keep` to match the active policy.
+        `ConfigError`: if no regenerated file compiles to the active policy.
     """
     active_policies = get_epoch_policies(coalition_file, coalition_file.epochs[-1])
-    if path.exists():
-        source = read_policy(path)
-        if not _is_from_earlier_epoch(source, coalition_file):
-            return {}
-        texts = {source.rules_path: source.lines.source_rules, path: source.lines.document.text}
-        candidates = [(texts, policy) for name, policy in active_policies.items() if name == source.name]
-    else:
-        candidates = [
-            (_build_initial_policy_files(path, policy), policy) for policy in active_policies.values()
-        ]
-    for texts, policy in candidates:
-        with suppress(ConfigError):
-            texts[path] = _apply_column_lists(read_policy(path, texts), policy)
-            if compiles_to_policy(read_policy(path, texts), policy):
-                return texts
+    source = read_policy(path) if path.exists() else None
+    if source and not _is_from_earlier_epoch(source, coalition_file):
+        return {}
+    name = source.name if source else "main"
+    if name not in active_policies:
+        name = next(iter(active_policies), name)
+    if name in active_policies and (texts := build_policy_files(path, name, active_policies[name], source)):
+        return texts
     raise ConfigError(
-        f"{path} is missing or out of date, and Comity can't regenerate it from the active policy of"
-        f" {coalition_file.name}. Get the policy files from the member that proposed them, or specify a file with"
-        " --policy."
+        f"{path} is {'out of date' if source else 'missing'}, and Comity can't regenerate it from the active policy"
+        f" of {coalition_file.name}. Ask the member that published the policy for its {path.name} and the files that"
+        f" it references, such as {path.stem}.cedar. Put them in {path.parent}, and then run this command again."
     )
+
+
+def build_policy_files(path: Path, name: str, policy: Policy, source: PolicySource | None) -> dict[Path, str]:
+    """Return files that compile to `policy`, or an empty mapping. `source` is the outdated file, if there is one.
+
+    An exact result is preferred to one that differs in line numbers or in the order of listed columns.
+    """
+    previous = source.lines.document.values if source else {}
+    builders = (
+        partial(_edit_policy_files, path, policy, source),
+        partial(decompile_policy, path, name, policy, previous, lists_plain=False),
+        partial(decompile_policy, path, name, policy, previous, lists_plain=True),
+    )
+    equivalent: dict[Path, str] = {}
+    for build in builders:
+        with suppress(ConfigError):
+            texts = build()
+            result = read_policy(path, texts)
+            if result.name == name and result.policy.is_same_as(policy):
+                return texts
+            if result.name == name and compiles_to_policy(result, policy):
+                equivalent = equivalent or texts
+    return equivalent
+
+
+def _edit_policy_files(path: Path, policy: Policy, source: PolicySource | None) -> dict[Path, str]:
+    if source:
+        texts = {source.rules_path: source.lines.source_rules, path: source.lines.document.text}
+    else:
+        texts = _build_initial_policy_files(path, policy)
+    return texts | {path: _apply_column_lists(read_policy(path, texts), policy)}
 
 
 def compiles_to_policy(source: PolicySource, policy: Policy) -> bool:

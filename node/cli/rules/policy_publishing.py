@@ -63,7 +63,7 @@ from comity.node.coalition.policy_mistakes import (
 )
 from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
-from comity.node.coalition.shared_policy_file import is_safe_folder_name
+from comity.node.coalition.shared_policy_file import is_safe_folder_name, regenerate_policy_files
 from comity.node.coalition.signed_successors import record_new_draft
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.signing.context import SigningContext, now
@@ -174,6 +174,8 @@ def _select_files_to_publish(
         return policy_paths, taxonomy_file
     path = find_project_policy_file(signing, current)
     if not path.exists():
+        # If the command below couldn't create the file either, this raises an error that says where to get it.
+        regenerate_policy_files(path, current)
         raise ConfigError(
             f"Nothing was published, because {path} was not found. Comity never sends your organization's internal"
             f" policy to partners in its place. To create the file from the active policy of {current.name}, run"

@@ -41,7 +41,7 @@ from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.export_neighbors import NEIGHBOR_REASON_PREFIX, find_export_neighbors
-from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy
 from comity.node.coalition.initial_policy import write_missing_policy_files
 from comity.node.coalition.policy_dbt_comparison import DbtProject
 from comity.node.coalition.policy_edits import PolicyEditor
@@ -54,13 +54,14 @@ from comity.node.coalition.shared_policy_file import (
 from comity.node.coalition.warnings import FileWarning
 from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, is_default_entry
 from comity.node.messages.escaping import quote_for_shell
-from comity.node.node_dir.private_files import write_file
+from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.signing.context import SigningContext
 from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
+from comity.protocol.serialization.toml_document import decode_text
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
@@ -300,7 +301,7 @@ def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEd
 
 def _save_regenerated_files(at: SigningOptions, path: Path, texts: dict[Path, str], coalition: str) -> None:
     if path.exists():
-        _write_policy_file(path, texts[path], "")
+        _replace_outdated_files(at, path, texts)
     else:
         write_missing_policy_files(path.parent, {file.name: text for file, text in texts.items()})
     if not at.as_json:
@@ -308,6 +309,23 @@ def _save_regenerated_files(at: SigningOptions, path: Path, texts: dict[Path, st
             f"{path} now contains the active rules for {coalition}. If you edit it, propose your changes with:",
             f"  comity policy publish --coalition {quote_for_shell(coalition)}",
         )
+
+
+def _replace_outdated_files(at: SigningOptions, path: Path, texts: dict[Path, str]) -> None:
+    """Write regenerated files over the existing ones, and back up those that would lose comments or Cedar rules."""
+    for file, text in texts.items():
+        old = decode_text(read_file(file, FILE_BYTES_MAX)[0], str(file)) if file.exists() else ""
+        if old == text and file.exists():
+            continue
+        lost = [line for line in old.splitlines() if "#" in line and line not in text]
+        if old and (lost or file != path):
+            backup = file.with_name(f"{file.name}.bak")
+            write_file(backup, old.encode(), mode=stat.S_IMODE(file.stat().st_mode))
+            if not at.as_json:
+                Console().print(f"The previous {file.name} is saved as {backup}.")
+        if file != path:
+            write_file(file, text.encode(), mode=stat.S_IMODE(path.stat().st_mode))
+    _write_policy_file(path, texts[path], "")
 
 
 def _fetch_other_coalition_exports(

@@ -551,6 +551,16 @@ def test_invitee_restores_group_by_key_by_following_messages(
     for side in (owner, invitee):
         assert "already active" in side.types(publish)
 
+    # A setting that compiles to a Cedar rule also reaches both an outdated file and a missing one.
+    changed = owner.folder / name
+    changed.write_text(changed.read_text().replace('keep_personal = ["email"]', 'pseudonymize = ["email"]'))
+    invitee.sign_as_told(owner.types(f"{publish} --yes"), owner)
+    for _ in range(2):
+        invitee.types(review)
+        assert 'pseudonymize = ["email"]' in file.read_text()
+        assert "already active" in invitee.types(publish)
+        shutil.rmtree(file.parent)
+
 
 def codes_of(inviter: Running) -> list[str]:
     return re.findall(r"comity1\w+", inviter.until('"until"' if inviter.keyboard is None else "expires at"))
