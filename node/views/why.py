@@ -63,6 +63,7 @@ from comity.node.derived_state.stricter_rules import describe_newly_withheld_col
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
 from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
+from comity.node.messages.commands import add_option_to_commands
 from comity.node.messages.inspections import describe_worst_partition
 from comity.node.messages.workloads import describe_workload
 from comity.node.node_dir.shared_files import SharedFileStore
@@ -1017,6 +1018,24 @@ def _list_recent_refusals(
         if (at > since or (at == since and is_copy_refusal(report))) and concerns(report)
     ]
     return [
-        {"at": at, "run": report.run, "step": report.step, "message": report.message, "codes": report.codes}
+        {
+            "at": at,
+            "run": report.run,
+            "step": report.step,
+            "message": _name_own_coalition(core, report.message),
+            "codes": report.codes,
+        }
         for at, report in refusals[:REFUSALS_SHOWN_MAX]
     ]
+
+
+def _name_own_coalition(core: CoalitionCore, message: str) -> str:
+    """Add `--coalition` to the commands in a step's message that default to the organization's own policy.
+
+    Otherwise, the CLI and the web UI would add the coalition that they are showing, which may be a shared one.
+    """
+    active = core.coalitions.list_active_cores()
+    own = [other.name for other in active if other.is_sole_member]
+    if len(own) != 1 or len(active) == 1:
+        return message
+    return add_option_to_commands(message, ("policy publish", "policy review"), "--coalition", lambda: own[0])

@@ -230,6 +230,11 @@ def _explain_across_coalitions(
             )
     headline = format_summary_line(list(explanations.values())) if explanations else ""
     if headline:
+        # Suggested commands refer to the coalition that was opened last, so open the one that the line is about.
+        for coalition, explanation in explanations.items():
+            if format_summary_line([explanation]) == headline:
+                replace(at, coalition=coalition).load_signing_context()
+                break
         out.print(headline + "".join(error_notes))
 
     printed: list[str] = []

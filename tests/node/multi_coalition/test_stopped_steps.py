@@ -1,5 +1,6 @@
 """Tests what the node signs and lists when a step is blocked or fails, and who gets to see it."""
 
+import re
 import time
 from dataclasses import replace
 
@@ -16,6 +17,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.stops import STOP_CLAIM
 from comity.protocol.serialization.body_decoding import decode_body
+from command_line import run_comity
 from older_stores import execute_sql
 from organizations import CONTEXT, DIGEST
 from script_clinic import run_source_step
@@ -103,6 +105,17 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here,
         assert shown["codes"] == row["codes"]
         assert all(refusal["step"] for refusal in linked["refused"])
     assert "mail" not in str(execute_sql(NodeDirectory(north.home).store, "SELECT entry FROM stopped_steps"))
+
+
+@pytest.mark.parametrize("shared", ["a-study", "study"])
+def test_why_advises_publishing_in_the_coalition_that_blocked_the_step(here, north, shared):
+    policy = build_policy_toml({"*/released": "released"})
+    here.create_coalition(shared, [north, here.member(INSTITUTE)], policy)
+    with pytest.raises(comity.WriteRefused):
+        run_source_step("export", NOTES, home=north.home, store=here.place / "data")
+    output = run_comity("why", "export", "--home", north.home).output
+    for text in (output.partition("\n")[0], output):
+        assert set(re.findall(r"`comity policy publish(.*?)`", text)) == {" --coalition home"}
 
 
 def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs(here, north):
