@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -29,6 +29,12 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import InspectedAsset, InspectionReport
 
 app = create_command_group()
+
+_SCRIPT_ADVICE: Final = (
+    "This command can't inspect data that a script writes with `comity.step`, because only the script knows where the"
+    " data is stored. Run the script again instead, which writes and records a new version under the current policy."
+    " If its step is blocked, check or delete any earlier file yourself."
+)
 
 
 @register_command(
@@ -63,7 +69,7 @@ def inspect(
     """
     from comity.node.client.connections import read_worker_access
 
-    project = locate_project(file, module, dbt, target=target, vars=variables)
+    project = locate_project(file, module, dbt, script_advice=_SCRIPT_ADVICE, target=target, vars=variables)
     is_worker = at.home is None and read_worker_access() is not None
     home = "" if is_worker else str(at.load_signing_context().home.path)
     report: InspectionReport = run_entry_point(

@@ -49,15 +49,20 @@ PurposeOption = Annotated[
 ]
 
 
-def locate_project(file: Path | None, module: str, dbt: Path | None, **dbt_options: str) -> dict[str, Any]:
-    """Return the entry point's options for the given project, or for the one in the current directory."""
+def locate_project(
+    file: Path | None, module: str, dbt: Path | None, *, script_advice: str = "", **dbt_options: str
+) -> dict[str, Any]:
+    """Return the entry point's options for the given project, or for the one in the current directory.
+
+    If there is no project, the error includes `script_advice`, which is for users who only run scripts.
+    """
     from comity.node.dev.dbt_project import PROJECT_FILE, find_dbt_project
 
     options = [f"--{name}={value}" for name, value in dbt_options.items() if value]
     folder = None if file or module else find_dbt_project(dbt)
     if dbt is None and not options:
         try:
-            return _locate_dagster_project(file, module)
+            return _locate_dagster_project(file, module, script_advice)
         except ConfigError:
             if folder is None:
                 raise
@@ -69,7 +74,7 @@ def locate_project(file: Path | None, module: str, dbt: Path | None, **dbt_optio
     return {"dbt": str(folder), "dbt_options": options}
 
 
-def _locate_dagster_project(file: Path | None, module: str) -> dict[str, Any]:
+def _locate_dagster_project(file: Path | None, module: str, script_advice: str) -> dict[str, Any]:
     from comity.node.dev.project import find_project
 
     advice = "Specify the project with either --file definitions.py or --module package.definitions."
@@ -86,7 +91,7 @@ def _locate_dagster_project(file: Path | None, module: str) -> dict[str, Any]:
     except ConfigError as exc:
         raise ConfigError(
             f"The current directory doesn't contain a single Dagster project. {advice}"
-            " For a plain dbt project, use --dbt DIR."
+            f" For a plain dbt project, use --dbt DIR. {script_advice}".rstrip()
         ) from exc
     return {"file": project.file, "module": project.module, "search": [*project.search, str(Path.cwd())]}
 
