@@ -242,9 +242,11 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
         )
     if not is_asset_governed(core, asset):
         patterns = sorted({rule.pattern for bundle in core.policies for rule in bundle.policy.assets})
+        option = f"--coalition {quote_for_shell(core.name)}"
         hint = (
-            f"The policy covers {', '.join(patterns[:8])}. Add an `[[assets]]` entry and run `comity policy"
-            " publish`."
+            f"The policy covers {', '.join(patterns[:8])}. Run `comity policy review {option}` to create or update"
+            f" your copy of it, add an `[[assets]]` entry, and run `comity policy publish {option}`. Every member"
+            " must sign the change."
         )
         raise RequestRefusedError(
             "form_invalid", f"The policy of {core.name} does not cover {name}.", 422, hint
