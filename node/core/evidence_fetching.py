@@ -64,7 +64,8 @@ async def fetch_missing_evidence(
     """
     while after < (last := await service.call(service.core.store.get_last_row_number)):
         rows = range(after + 1, min(last, after + BATCH_ROWS) + 1)
-        await _fetch_for_rows(service, rows, on_incomplete)
+        # An unexpected error in one partner's record must not stop the checks of later records.
+        await service.run_and_log_errors("this node", partial(_fetch_for_rows, service, rows, on_incomplete))
         after = rows[-1]
     return after
 

@@ -67,6 +67,27 @@ def test_report_is_complete_after_refused_member_goes_away(study: Study) -> None
     assert north.comity("audit", "--out", here.place / "report")["rows_unproved"] == 0
 
 
+def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch) -> None:
+    here, north, institute = study
+    failures = []
+
+    def fail(*_arguments):
+        failures.append(True)
+        raise ValueError
+
+    with monkeypatch.context() as patched:
+        patched.setattr(evidence_fetching, "_list_incomplete_records", fail)
+        north.make("released")
+        wait_until_truthy(lambda: failures)
+    before = {vote.id for vote in north.list_records("study", "vote")}
+    assert institute.step("pooled").outcome == "refuse"
+    votes = {vote.id for vote in institute.list_records("study", "vote") if vote.header.member == INSTITUTE}
+    assert votes - before
+    wait_until_truthy(lambda: votes <= {vote.id for vote in north.list_records("study", "vote")})
+    # The harness fails a test that leaves errors in the log.
+    here.lines[:] = [line for line in here.lines if line["event"] != "peer_unbearable"]
+
+
 def test_evidence_is_fetched_when_member_reconnects(study: Study, monkeypatch) -> None:
     here, north, institute = study
     attempts = []
