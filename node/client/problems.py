@@ -9,6 +9,8 @@ from typing import Final
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
+GAVE_UP_WAITING: Final = "gave_up_waiting"
+"""The cause code in a `RefusalRequest` about a step that ended while its request was still undecided."""
 NAME_BYTES_MAX: Final = 1_024
 """The maximum size of a name passed to `comity why`, such as an asset with its partition."""
 LISTED_NAMES_MAX: Final = 16

@@ -824,10 +824,6 @@ class InputRead:
     """The columns that were withheld from it, according to the orchestrator's log."""
 
 
-GAVE_UP_WAITING: Final = "gave_up_waiting"
-"""The cause code in a `RefusalRequest` about a step that ended while its request was still undecided."""
-
-
 @dataclass(frozen=True, slots=True)
 class RefusalRequest:
     """A step that the pipeline integration refused without a vote, with the message that Dagster shows.

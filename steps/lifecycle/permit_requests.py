@@ -18,8 +18,7 @@ from comity.node.client import (
     StepResponse,
     WorkerAccess,
 )
-from comity.node.client.problems import format_clause
-from comity.node.client.step_schemas import GAVE_UP_WAITING
+from comity.node.client.problems import GAVE_UP_WAITING, format_clause
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,

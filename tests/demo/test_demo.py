@@ -110,7 +110,7 @@ def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
         "approval from someone with the data-protection-officer authority class",
         "was given the keys for 1 version under a permit",
         "Level: re-judged",
-        "Rows confirmed by the records: 5 of 5 rows (1 execute, 2 restrict, 1 approved, 1 copied)",
+        "Rows confirmed by the records: 6 of 6 rows (1 execute, 2 restrict, 1 approved, 1 copied, 1 recipient_changed)",
     ):
         assert phrase in done.stdout
     assert processes_naming(str(place)) == []

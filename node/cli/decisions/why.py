@@ -49,8 +49,7 @@ from comity.node.cli.terminal.formatting import (
 from comity.node.cli.terminal.invocation import VerbatimText, get_running_command, list_all_coalitions
 from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
 from comity.node.cli.terminal.output import Console, print_output
-from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
-from comity.node.client.step_schemas import GAVE_UP_WAITING
+from comity.node.client.problems import GAVE_UP_WAITING, NAME_BYTES_MAX, format_truncated_list
 from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
 from comity.node.messages.stored_data import iter_inspection_lines, iter_warning_messages
 from comity.node.messages.version_states import (

@@ -15,7 +15,7 @@ from comity.node.cli.decisions.intent_output import (
     is_start_blocked,
 )
 from comity.node.cli.terminal.formatting import format_asset_partition, format_reason
-from comity.node.client.step_schemas import GAVE_UP_WAITING
+from comity.node.client.problems import GAVE_UP_WAITING
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.engine_media_types import format_withheld_columns
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns

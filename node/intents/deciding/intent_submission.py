@@ -101,9 +101,8 @@ def submit_or_resume_intent(
     """
     intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
     if resumed_intent is not None:
-        row = core.store.get_intent(resumed_intent) if linked else None
-        if row is not None and (state := decode_intent_state(row.state)).together_with != linked:
-            core.store.save_intent(replace(row, state=replace(state, together_with=linked).encode()))
+        # The launch gate may have submitted the intent, and only the step knows which inputs it doesn't load.
+        _update_resumed_state(core, resumed_intent, linked, list_reads if request.unloaded else {})
         _allow_run_to_start(core, resumed_intent, request.run)
         _renew_evidence(core, resumed_intent, request.context)
         _retry_vote_after_clock_skew(core, resumed_intent)
@@ -306,6 +305,21 @@ def _find_unfinished_intent(
 def _compute_work_key(intent: Any) -> tuple[object, ...]:
     sources = collect_source_digests(intent.classes)
     return intent.run.step, intent.code.digest, sources, intent.credential, intent.purpose
+
+
+def _update_resumed_state(
+    core: CoalitionCore, intent: bytes, linked: list[str], list_reads: dict[str, dict[str, bool]]
+) -> None:
+    """Replace an intent's stored links and filter list reads with those that aren't empty."""
+    row = core.store.get_intent(intent) if linked or list_reads else None
+    if row is None:
+        return
+    state = decode_intent_state(row.state)
+    updated = replace(
+        state, together_with=linked or state.together_with, list_reads=list_reads or state.list_reads
+    )
+    if updated != state:
+        core.store.save_intent(replace(row, state=updated.encode()))
 
 
 def _allow_run_to_start(core: CoalitionCore, intent: bytes, run: str) -> None:

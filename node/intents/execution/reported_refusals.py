@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Final
 
 from comity.attestation.evaluation.claims import collect_outcome_causes, find_permitted_partition
-from comity.node.client.problems import parse_hex_id
-from comity.node.client.step_schemas import GAVE_UP_WAITING, InputRead, RefusalRequest, RefusalResponse
+from comity.node.client.problems import GAVE_UP_WAITING, parse_hex_id
+from comity.node.client.step_schemas import InputRead, RefusalRequest, RefusalResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import is_copy_refusal

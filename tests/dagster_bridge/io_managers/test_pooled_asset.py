@@ -159,6 +159,7 @@ def test_launch_gate_skips_pooled_assets(node, tmp_path):
     with open_launch_queue(tmp_path, node, definitions=LAUNCHED) as queue:
         runs = [queue.submit("a", "b", "other"), queue.submit("a")]
         queue.run_daemon_iterations()
-        (form,) = node.launches
-        assert ([unit.step for unit in form.steps], form.later) == (["other"], [])
+        # The second request only checks quorums.
+        requested = sorted(([unit.step for unit in form.steps], form.later) for form in node.launches)
+        assert requested == [([], []), (["other"], [])]
         assert sorted(queue.launched_run_ids) == sorted(runs)

@@ -227,7 +227,8 @@ def test_step_request_matches_launch_request(tmp_path: Path, node: FakeNode, for
             # Only dbt leaves out models.
             assert own.together == ("dbt" not in form)
             same = replace(own, run=asked.run, location=asked.location, wait_s=0.0, checks=[], goes_on=[])
-            same = replace(same, together=asked.together)
+            # Only a running step knows which inputs it doesn't load.
+            same = replace(same, together=asked.together, unloaded=[])
             # The node tracks readers when the step itself asks.
             same = replace(same, outputs=[replace(output, has_reader=None) for output in same.outputs])
             assert asked.sources is not None

@@ -13,7 +13,13 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from accessibility import find_accessibility_violations
-from comity.node.client import ColumnAnnotationSpec, MaterializationRequest, OutputSpec, StartRequest
+from comity.node.client import (
+    ColumnAnnotationSpec,
+    MaterializationRequest,
+    NodeClient,
+    OutputSpec,
+    StartRequest,
+)
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.intent_state import IntentState
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -284,6 +290,16 @@ def test_filter_list_is_a_source_only_if_the_step_loads_it(tmp_path, monkeypatch
         assert trace(project.node, "added.id")["added.id"] == ["name customers.id"]
         assert trace(project.node, "ordered.id") == {"ordered.id": ["no_inputs"]}
         assert trace(project.node, "loaded.id")["loaded.id"] == ["name customers.id", "name optouts.id"]
+        # The launch gate submits an intent without knowing what the step loads, and the step resumes that intent.
+        submit_step = NodeClient.submit_step
+
+        def submit_like_the_gate_first(client, request, *arguments, **options):
+            submit_step(client, replace(request, unloaded=[]), *arguments, **options)
+            return submit_step(client, request, *arguments, **options)
+
+        monkeypatch.setattr(NodeClient, "submit_step", submit_like_the_gate_first)
+        assert project.run("ordered").success
+        assert trace(project.node, "ordered.id") == {"ordered.id": ["no_inputs"]}
         # A partner's node has only the signed records.
         monkeypatch.setattr(column_paths, "load_intent_state", lambda *_: IntentState())
         assert trace(project.node, "added.id")["added.id"] == ["name customers.id"]
