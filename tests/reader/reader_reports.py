@@ -323,7 +323,7 @@ class Report:
         need(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
         self.member, self.log, question = statement["member"], statement["log"], statement["question"]
         self.since, self.before = question["since"], question["before"]
-        self.complete = self.log["headers"] is not None and not any(question[name] for name in FILTERS)
+        self.has_filter = any(question[name] for name in FILTERS)
         bundle = self.bundle(files["statement.bundle"])
         signed = bundle.records[bundle.targets[0]]
         need((signed.kind, signed.body["claim"]) == ("observation", "audit"), "the claim is not audit")
@@ -508,7 +508,7 @@ class Report:
         if record.kind == "intent":
             classes = range(len(record.body["classes"]))
             derived = [row for i in classes for row in class_rows(record, i, about, records, self.statement)]
-            need(not self.complete or len(rows) >= len(derived), "a record lacks one of its rows")
+            need(self.has_filter or len(rows) >= len(derived), "a record lacks one of its rows")
         elif is_upload(record.header, record.body, self.statement):
             derived = [derive_upload_row(record, rows[0], about, records)]
         elif is_recipient_change(record.header, record.body, self.statement):
@@ -614,12 +614,25 @@ class Report:
             "tone": "calm" if calm else "green" if green else "warning",
         }
 
+    def iter_loss_intervals(self) -> Iterator[tuple[int, int]]:
+        """Yield the first and last second of each `records_lost` record's interval (section 7)."""
+        intervals, log, latest = dict[str, tuple[int, int]](), "", 0
+        for record in self.controls:
+            values, at = record.body.get("parameters", {}), record.header["at"]
+            if record.body["claim"] == "records_lost":
+                yield intervals.get(values.get("log"), (0, max(at, latest)))
+            elif record.body["claim"] == "log_begins":
+                intervals[log] = min(values.get("backup") or latest, at), max(at, latest)
+                log = values["log"]
+            latest = max(latest, at)
+
     def is_covered(self) -> bool:
         """Whether the log covers the period: section 7's reasons against both `enforced` and `whole`."""
         begins = self.changes("log_begins")
-        spans = [(change["backup"], change["restored"]) for change in begins if change["restored"]]
+        restores = [(c["backup"], c["restored"], c["at"]) for c in begins if c["restored"]]
+        spans = [(min(times), max(times)) for times in restores]
         spans += [(0, change["at"]) for change in begins if change["cause"] in {"upgrade", "lost"}]
-        spans += [(change["at"], change["at"]) for change in self.changes("records_lost")]
+        spans += self.iter_loss_intervals()
         broken = any(first < self.before and self.since <= last for first, last in spans)
         return bool(self.log["headers"] and begins and begins[0]["at"] < self.before and not broken)
 
@@ -650,7 +663,7 @@ class Report:
         pruned = max(
             (c["before"] or c["pruned"] for claim in CONTROLS for c in self.changes(claim)), default=0
         )
-        if self.complete:
+        if self.log["headers"] is not None and not self.has_filter:
             self.check_missing(pruned)
         coverage, unproved = self.statement["coverage"], sum(not row["bundle"] for row in self.rows)
         need(not coverage["missing"] and not coverage["missing_count"], "the node misses records")
