@@ -177,6 +177,15 @@ def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = 
     return [unescape_column_name(column) for column in column_list.split("|") if column]
 
 
+def can_list_column(column: str) -> bool:
+    """Check whether a column's escaped name is short enough for the `columns` parameter of an obligation."""
+    return len(_escape_listed_column(column)) <= NAME_BYTES_MAX
+
+
+def _escape_listed_column(column: str) -> str:
+    return escape_column_for_rule(column).replace("|", "_x007C_")
+
+
 def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
     """Rewrite an obligation that targets a column class so that it lists the given `columns` by name instead.
 
@@ -187,8 +196,9 @@ def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> I
         name: value for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
     }
     lists = [""]
-    for name in (escape_column_for_rule(column).replace("|", "_x007C_") for column in columns):
-        if len(name) > NAME_BYTES_MAX:
+    for column in columns:
+        name = _escape_listed_column(column)
+        if not can_list_column(column):
             # The name is too long to list, so keep the class. No step can satisfy an obligation that still targets a
             # class.
             yield dict(parameters)

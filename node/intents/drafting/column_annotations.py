@@ -39,6 +39,7 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_matching_keys,
 )
 from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.value_obligations import can_list_column
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 WILDCARD_SOURCES_MAX: Final = 256
@@ -69,7 +70,8 @@ def add_column_annotations(
         The intent's groups of output partitions, with the annotations added.
 
     Raises:
-        `RequestRefusedError`: `form_invalid` if an annotation contains an invalid class name.
+        `RequestRefusedError`: `form_invalid` if an annotation contains an invalid class name, or if a copy of a masked
+            column has a name that is too long to mask.
     """
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
@@ -302,6 +304,7 @@ def _build_column_annotations(
             if ALL_COLUMNS_KEY in classified_keys or compute_matching_keys(source) & classified_keys
         )
         full_copies = [copy for copy in copies if copy.is_whole and copy.column == annotation_spec.name]
+        _require_maskable_names(full_copies)
         # Column names from another coalition are not disclosed, unless an obligation has already named them.
         nameable_copies = (
             copy
@@ -324,3 +327,17 @@ def _build_column_annotations(
                 )
                 raise RequestRefusedError("form_invalid", message, 422, hint) from exc
     return tuple(annotations)
+
+
+def _require_maskable_names(copies: Iterable[ColumnCopy]) -> None:
+    """Refuse a copy of a masked column if no obligation can list the copy's name, because voters wouldn't mask it."""
+    for copy in copies:
+        if REPLACED in copy.classes and not can_list_column(copy.column):
+            raise RequestRefusedError(
+                "form_invalid",
+                f"The column {copy.column!r:.80} of {copy.asset} is a copy of the masked column {copy.source!r:.80},"
+                " but its name is too long for Comity to mask it too.",
+                422,
+                "Give the column a shorter name, or remove it. A name can have 255 characters, and each space or"
+                " non-ASCII character counts as 7.",
+            )
