@@ -16,6 +16,8 @@ theme:
 
 markdown_extensions:
   - tables
+  # The specification cites list items by number, so a list that continues after a paragraph must not restart at 1.
+  - sane_lists
   - pymdownx.highlight
   - pymdownx.superfences
   - toc:

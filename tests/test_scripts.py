@@ -297,6 +297,38 @@ def test_compare_manual_reports_changed_passages_but_not_moved_ones(tmp_path: Pa
     assert compare("no-such-revision").returncode == 2
 
 
+def test_compare_spec_reports_lost_numbering_names_limits_and_links(tmp_path: Path) -> None:
+    (tmp_path / "scripts").mkdir()
+    (tmp_path / "docs/spec").mkdir(parents=True)
+    script = shutil.copy(ROOT / "scripts/compare-spec", tmp_path / "scripts")
+    page = tmp_path / "docs/spec/votes.md"
+    page.write_text("## 1. Asks\n\n2. `relied` has 512 ids ([a.md](a.md) section 3).\n\n| 4a | so |\n")
+    command = ["sh", "-c", "git init -q && git add docs && git write-tree"]
+    tree = subprocess.check_output(command, cwd=tmp_path, text=True).strip()
+
+    def list_losses() -> list[str]:
+        result = subprocess.run([sys.executable, script, tree, "--json"], capture_output=True, check=False)
+        losses = json.loads(result.stdout)["lost"].get("votes.md", [])
+        assert result.returncode == (1 if losses else 0)
+        return losses
+
+    page.write_text(
+        "## 1. Requests\n\n2. See [a.md](a.md#x)\n   section 3 for `relied`.\n\n| 4a | reworded |\n"
+    )
+    assert list_losses() == ["number 512"]
+    (tmp_path / "docs/spec/rationale.md").write_text("A request lists 512 IDs.\n")
+    assert list_losses() == []
+
+    page.write_text("## 1. Requests\n\nSections 2 and 3 moved.\n\n## 2. Votes\n\n| 4a | reworded |\n")
+    assert list_losses() == [
+        "step 2 in section 1",
+        "row 4a in section 1",
+        "link a.md",
+        "name relied",
+        "reference a.md 3",
+    ]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "finding"),

@@ -16,7 +16,7 @@ This module uses the following terms:
 - *label*: a class, paired with the asset in which it was assigned.
 - *key*: a short hash of a column's name.
 - *listing*: the `columns` setting of an asset's policy entries, which matches exact names.
-- *patterns*: the `column_classes` setting. The specification calls it the *naming*.
+- *patterns*: the `column_classes` setting. The specification calls them *name patterns*.
 
 Spec: docs/spec/lineage.md section 6.
 """

@@ -90,7 +90,7 @@ NAMED = {
 """The types of docs/spec/names.md section 6, by their Python types."""
 _NAMES = {repr(mi.type_info(kind)): name for kind, name in NAMED.items()}
 
-HEAD = "| field | type | required | meaning |\n|---|---|---|---|\n"
+HEAD = "| Field | Type | Required | Meaning |\n|---|---|---|---|\n"
 # As wide as a digest, and none.
 NOT_DIGESTS = {"salt", "transport_key", "nonce"}
 # `ParameterizedCode` is written by its three kinds; the others have tables of their own on the pages named.

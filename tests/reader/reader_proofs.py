@@ -1,6 +1,6 @@
 """Verify a pooled proof by docs/spec/proofs.md, without any of the product's code.
 
-Field order, defaults, and nesting are read from the page's tables. The rules under "Valid answers" are not checked.
+Field order, defaults, and nesting are read from the page's tables. The rules under "Valid responses" are not checked.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from reader_records import need
 PAGE = (Path(__file__).parents[2] / "docs/spec/proofs.md").read_text(encoding="utf-8")
 MAGIC = b"comity pooled 1\n"
 SCHEMA = {
-    name: (layout, [tuple(cell.strip() for cell in row.split("|")[1:4]) for row in rows.splitlines()])
-    for name, layout, rows in re.findall(r"### (\w+)\n\n\| (field|item) .*\n.*\n((?:\|.*\n)+)", PAGE)
+    name: (layout.lower(), [tuple(cell.strip() for cell in row.split("|")[1:4]) for row in rows.splitlines()])
+    for name, layout, rows in re.findall(r"### (\w+)\n\n\| (Field|Item) .*\n.*\n((?:\|.*\n)+)", PAGE)
 }
 """For each JSON type: `field` for an object or `item` for an array, and each field's name, type, and default."""
 
@@ -197,9 +197,10 @@ def require(condition):
 
 
 def require_digest(version, content, salt):
-    require(
-        hmac.digest(salt, hashlib.sha256(content).digest(), "sha256") == version.body["content"]["digest"]
-    )
+    digest = hashlib.sha256(content).digest()
+    if salt:
+        digest = hmac.digest(salt, digest, "sha256")
+    require(digest == version.body["content"]["digest"])
 
 
 def find_target(bundle, kind, asset=None):

@@ -275,11 +275,11 @@ def test_record_kind_example_matches_kinds_table() -> None:
 def test_identifier_examples_have_documented_types() -> None:
     is_a = {
         "a member": MemberId,
-        "one of its people": SpiffeId,
-        "an asset that it writes": AssetId,
+        "a person": SpiffeId,
+        "an asset": AssetId,
         "a pattern": AssetPattern,
         "a class": ClassName,
-        "a realm": Realm,
+        "an environment": Realm,
     }
     rows = re.findall(r"^\| `([^`]+)` \| ([^:|]+?)(?:: .+)? \|$", read_example_text("names"), re.MULTILINE)
     assert len(rows) == 7

@@ -46,7 +46,7 @@ def forbidden_ranges() -> list[tuple[int, int]]:
     (said,) = [
         s.text
         for s in list_spec_sentences()
-        if s.page == "policy" and "A text MUST NOT hold any of" in s.text
+        if s.page == "policy" and "A rule text MUST NOT contain any of" in s.text
     ]
     listed = said.partition(";")[0]
     found = re.findall(r"U\+([0-9A-F]{4,6})(?: to U\+([0-9A-F]{4,6}))?", listed)

@@ -52,6 +52,7 @@ def iter_page_sentences(page: str, text: str) -> Iterator[Sentence]:
     """Yield the sentences of one specification page in order, with line breaks replaced by spaces."""
     section, block = "", list[str]()
     fenced = False
+    code_indent = 4
 
     def flush_block() -> Iterator[Sentence]:
         paragraph = " ".join(" ".join(block).split())
@@ -59,10 +60,13 @@ def iter_page_sentences(page: str, text: str) -> Iterator[Sentence]:
         yield from (Sentence(page, section, part) for part in _SENTENCE_END.split(paragraph) if part)
 
     for line in [*text.splitlines(), ""]:
+        indent = len(line) - len(line.lstrip(" "))
+        if line.strip() and not block and not fenced:
+            code_indent = min(code_indent, indent + 4)
         if line.lstrip().startswith("```"):
             fenced = not fenced
             yield from flush_block()
-        elif fenced or (line.startswith("    ") and not block and not _ROW.match(line)):
+        elif fenced or (indent >= code_indent and not block and not _ROW.match(line)):
             continue
         elif heading := _HEADING.match(line):
             yield from flush_block()
@@ -73,6 +77,8 @@ def iter_page_sentences(page: str, text: str) -> Iterator[Sentence]:
                 yield Sentence(page, section, " ".join(line.split()))
             elif line.strip():
                 block.append(_ITEM.sub("", line))
+                # A list item's own paragraphs are indented by four spaces, and its code blocks by eight.
+                code_indent = indent + 8
         else:
             block.append(line)
 

@@ -177,7 +177,7 @@ def _render_spec_table(family: Family) -> Iterator[str]:
 
     Only causes and needs have a parameters column, and only causes have an effect column.
     """
-    rows = [["code", "parameters", "effect"]]
+    rows = [["Code", "Parameters", "Effect"]]
     for page in list_family_pages(family):
         if page.code in CODES_OUTSIDE_TABLES and family != "node":
             continue
