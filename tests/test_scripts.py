@@ -301,7 +301,7 @@ def test_compare_spec_reports_lost_numbering_names_limits_and_links(tmp_path: Pa
     (tmp_path / "scripts").mkdir()
     (tmp_path / "docs/spec").mkdir(parents=True)
     script = shutil.copy(ROOT / "scripts/compare-spec", tmp_path / "scripts")
-    page = tmp_path / "docs/spec/votes.md"
+    page = tmp_path / "docs/spec" / "votes.md"
     page.write_text("## 1. Asks\n\n2. `relied` has 512 ids ([a.md](a.md) section 3).\n\n| 4a | so |\n")
     command = ["sh", "-c", "git init -q && git add docs && git write-tree"]
     tree = subprocess.check_output(command, cwd=tmp_path, text=True).strip()

@@ -229,7 +229,7 @@ def test_epoch_example_matches_golden_record() -> None:
     assert len(record.signatures) == n
     assert (
         f"n = {n}, every decision needs q = {state.quorum} votes and f = {compute_fault_tolerance(n)} faults"
-        in text
+        in " ".join(text.split())
     )
 
 

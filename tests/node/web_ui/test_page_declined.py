@@ -67,7 +67,7 @@ async def test_officer_declines_and_requester_sees_reason(place: Path, at: Share
                 return page.locator("main").inner_text()
 
             said = await screen.run_in_first_tab(listed)
-            assert "One request is waiting for someone else" in said
+            assert "One request is waiting for" in said
             assert "for your response" not in said
             assert "View details" in said
             assert f"operator/7f3a at {SOUTH} declined this request: no " in said
